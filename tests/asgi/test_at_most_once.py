@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import LONG_POLL
+from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest, OwnerError, OwnerLostError, forward
 from shard_coordinator.asgi.incoming import serve_forwarded
@@ -199,8 +199,8 @@ async def test_an_interrupted_stream_cannot_be_completed():
         ({"method": "GET"}, [START | {"headers": [(b"content-length", b"2")]}, PART], True, True),
         ({"method": "GET"}, [START, LAST], True, True),  # a background task
         ({"method": "GET"}, [EVENTS, PART], False, False),
-        ({LONG_POLL: True}, [], False, False),
-        ({LONG_POLL: True}, [START, LAST], True, True),
+        ({RECORD: RequestRecord(is_declared_poll=True)}, [], False, False),
+        ({RECORD: RequestRecord(is_declared_poll=True)}, [START, LAST], True, True),
     ],
 )
 async def test_a_stop_waits_for_what_a_client_would_not_repeat(

@@ -10,6 +10,7 @@ import socket
 import msgspec
 
 from shard_coordinator.asgi.admission.client_watch import ClientWatch
+from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward, portable_scope
 from shard_coordinator.asgi.link import unix
 from shard_coordinator.asgi.link.addresses import WorkerAddress
@@ -54,7 +55,7 @@ EXCHANGES = {
 SOCKET_EXCHANGES = EXCHANGES | {
     # A small response takes one frame. The scope names the key of a `Stored`.
     "small": (
-        {"type": "http", "method": "PUT", "shard_coordinator.key": "cart"},
+        {"type": "http", "method": "PUT", RECORD: RequestRecord(stored_key="cart")},
         [{"type": "http.request", "body": b"request"}],
         [
             {"type": "http.response.start", "status": 200, "headers": [(b"x-tag", b"3")]},

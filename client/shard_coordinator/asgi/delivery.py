@@ -17,24 +17,11 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.asgi.admission.client_watch import ClientWatch, has_small_body
-from shard_coordinator.asgi.admission.slot_requests import (
-    SESSION,
-    SLOT_REQUEST,
-    WAITED_S,
-    SlotRequest,
-    needs_slot,
-)
 from shard_coordinator.asgi.admission.turn_queue import refuse, runs_without_client
-from shard_coordinator.asgi.base.messages import (
-    SERVER_PATH,
-    App,
-    Receive,
-    Scope,
-    Send,
-    is_long_poll,
-    prepend,
-)
+from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, prepend
+from shard_coordinator.asgi.base.record import is_long_poll, needs_slot, record_of
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
+from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
@@ -122,8 +109,6 @@ class Delivery:
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
 
         def forward_on_link(link: Link, key: str) -> Awaitable[None]:
-            if SLOT_REQUEST in scope:
-                portable[WAITED_S] = lease_now_s() - scope[SLOT_REQUEST].arrived_at
             return forward(
                 link,
                 key,
@@ -200,7 +185,8 @@ class Delivery:
         if isinstance(key, str) and not is_valid_key(key):
             raise errors.Invalid(INVALID_KEY)
         began_at, forwarded_s, delay_s = lease_now_s(), 0.0, _RETRY_S
-        arrived_at = scope[SLOT_REQUEST].arrived_at if SLOT_REQUEST in scope else began_at
+        slot_request = record_of(scope).slot_request
+        arrived_at = began_at if slot_request is None else slot_request.arrived_at
         ends_at = arrived_at + self._timeout_s
 
         async def forward_to_address(address: str, key: str) -> None:
@@ -276,7 +262,7 @@ class Delivery:
 
         Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
         """
-        if client.has_left and (SLOT_REQUEST in scope or not runs_without_client(scope)):
+        if client.has_left and (record_of(scope).slot_request or not runs_without_client(scope)):
             raise ClientLeftError
         if worker.router.is_parked(key):
             worker.shards.unknown.record_parked(key)
@@ -308,7 +294,7 @@ class Delivery:
     def _scope_for_owner(self, scope: Scope, lifespan: Scope) -> Scope:
         portable = portable_scope(scope, lifespan)
         if self._is_in_litestar:
-            portable["path"] = scope[SERVER_PATH]
+            portable["path"] = record_of(scope).server_path
         elif not self._has_checked_order:
             self._check_order(scope, portable, lifespan)
         return portable
@@ -338,9 +324,10 @@ async def _prepare_for_slot(key: str | SessionId, scope: Scope, client: ClientWa
     """Let the request wait for a slot, which it should not hold while a small body arrives."""
     if has_small_body(scope) and stated_length(scope):
         await client.keep_body()
-    scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client)
+    record = record_of(scope)
+    record.slot_request = SlotRequest(lease_now_s(), client)
     if isinstance(key, SessionId):
-        scope[SESSION] = zlib.crc32(key.value)
+        record.session = zlib.crc32(key.value)
 
 
 def _check_test_has_coordinator(worker: Worker, scope: Scope) -> None:

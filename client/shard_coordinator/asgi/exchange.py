@@ -12,7 +12,6 @@ from typing import Any, Final
 
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import (
-    LONG_POLL,
     SERVICE_RESTART,
     App,
     Message,
@@ -20,6 +19,7 @@ from shard_coordinator.asgi.base.messages import (
     Scope,
     Send,
 )
+from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.deadlines import CLEANUP_S
@@ -85,7 +85,7 @@ class Exchange(Progress, Use):
             return False
         if self.is_complete:  # its background tasks are running
             return True
-        if LONG_POLL in self._scope:
+        if record_of(self._scope).is_declared_poll:
             return bool(self.header(b"content-length"))
         return not self._is_presumed_endless
 
@@ -186,7 +186,7 @@ class Exchange(Progress, Use):
             await self._close_websocket()
         elif self.is_reconnecting_stream(scope):
             await self._send({"type": "http.response.body", "body": b""})
-        elif self.first is None and LONG_POLL in scope:
+        elif self.first is None and record_of(scope).is_declared_poll:
             await respond(app, scope, self._send, 503, "The shard is moving.")
         else:
             hint = _ENDLESS_HINT if self._is_presumed_endless else _LATE_HINT

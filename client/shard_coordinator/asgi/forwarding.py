@@ -5,18 +5,10 @@ import contextlib
 import functools
 from typing import Any, Final
 
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.admission.client_watch import ClientWatch
-from shard_coordinator.asgi.admission.slot_requests import SESSION
-from shard_coordinator.asgi.base.messages import (
-    LONG_POLL,
-    SERVICE_RESTART,
-    STORED_KEY,
-    Message,
-    Progress,
-    Scope,
-    Send,
-    is_long_poll,
-)
+from shard_coordinator.asgi.base.messages import SERVICE_RESTART, Message, Progress, Scope, Send
+from shard_coordinator.asgi.base.record import RECORD, RequestRecord, is_long_poll, record_of
 from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
 from shard_coordinator.asgi.link.channels import Channel, Kind, Link
 from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
@@ -39,12 +31,15 @@ from shard_coordinator.asgi.servers.body_limit import (
 from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
 
-_CAN_WATCH: Final = "shard_coordinator.watch"  # in the scope: the forwarder has a `ClientWatch`
-_UNSET: Final = "shard_coordinator.unset"  # in the scope: lifespan state that must not be used
+# The kit's keys in the scope that is sent. Workers of the last release use the same ones.
+_STORED_KEY: Final = "shard_coordinator.key"
+_LONG_POLL: Final = "shard_coordinator.long_poll"
+_SESSION: Final = "shard_coordinator.session"
+_WAITED_S: Final = "shard_coordinator.waited_s"  # how much of `timeout_s` the request has used
+_CAN_WATCH: Final = "shard_coordinator.watch"  # without it, 0.18.0 asks for no disconnect
+_UNSET: Final = "shard_coordinator.unset"  # lifespan state that must not be used
 _SCOPE_KEYS: Final = {
-    LONG_POLL,
-    SESSION,
-    STORED_KEY,
+    RECORD,
     *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string"),
     *("root_path", "app_root_path", "headers", "client", "server", "subprotocols"),
 }
@@ -70,9 +65,9 @@ class OwnerLostError(RuntimeError):
 
 
 def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
-    """Return the part of a request's scope that is sent to its owner."""
+    """Return the part of a request's scope that its owner needs. It shares the record."""
     # Removing a few entries is faster than copying the others one by one.
-    portable = {**scope, _CAN_WATCH: True}
+    portable = {**scope}
     for name in (others := scope.keys() - _SCOPE_KEYS):
         del portable[name]
     if not others.isdisjoint(NAMES):
@@ -91,6 +86,33 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
     if may_exceed_limit(scope):
         portable[SENDER_LIMIT] = scope[CURRENT_LIMIT]
     return portable
+
+
+def _scope_for_link(portable: Scope) -> Scope:
+    """Return a copy with plain keys in place of the record."""
+    record, sent = record_of(portable), {**portable, _CAN_WATCH: True}
+    del sent[RECORD]
+    if record.stored_key is not None:
+        sent[_STORED_KEY] = record.stored_key
+    if record.is_declared_poll:
+        sent[_LONG_POLL] = True
+    if record.session is not None:
+        sent[_SESSION] = record.session
+    if record.slot_request is not None:
+        sent[_WAITED_S] = lease_now_s() - record.slot_request.arrived_at
+    return sent
+
+
+def _restore_record(scope: Scope) -> float:
+    """Undo `_scope_for_link`, and return how long the request has already waited."""
+    scope.pop(_CAN_WATCH, None)
+    scope[RECORD] = RequestRecord(
+        stored_key=scope.pop(_STORED_KEY, None),
+        is_declared_poll=scope.pop(_LONG_POLL, False),
+        session=scope.pop(_SESSION, None),
+    )
+    waited_s: float = scope.pop(_WAITED_S, 0.0)
+    return waited_s
 
 
 def changed_state(scope: Scope, lifespan: Scope) -> set[str]:
@@ -118,10 +140,10 @@ async def forward(
     Raises `Misdirected` only if the application never saw the request. Nothing has then been read
     or sent, so the request can be retried.
     """
-    channel = link.open((key, scope, first))
+    channel = link.open((key, _scope_for_link(scope), first))
     channel.key = key
     try:
-        is_plain = scope["type"] == "http" and LONG_POLL not in scope and set_limit is None
+        is_plain = scope["type"] == "http" and not is_long_poll(scope) and set_limit is None
         if is_plain and (response := await channel.whole_response()) is not None:
             await _send_whole(send, *response)
         elif relays is None:
@@ -272,7 +294,6 @@ class ForwardedRequest:
 
     __slots__ = (
         "_came_with_body",
-        "_can_watch",
         "_channel",
         "_disconnect",
         "_first",
@@ -280,6 +301,7 @@ class ForwardedRequest:
         "_limit",
         "key",
         "scope",
+        "waited_s",
     )
 
     def __init__(self, channel: Channel, request: Any, lifespan: Scope) -> None:
@@ -303,7 +325,7 @@ class ForwardedRequest:
         self._first: Message | None = first
         self._came_with_body: Final = first is not None
         self._disconnect: Message | None = None
-        self._can_watch: Final[bool] = scope.pop(_CAN_WATCH, False)
+        self.waited_s: Final = _restore_record(scope)
         self._is_reading = False
         self._limit: int | None = scope.pop(SENDER_LIMIT, None)
 
@@ -340,8 +362,7 @@ class ForwardedRequest:
 
     async def client_left(self) -> bool:
         """Wait until the client or its forwarder has left, before the application has begun."""
-        if self._can_watch:
-            self._channel.request_disconnect()
+        self._channel.request_disconnect()
         await self._channel.get()
         return True
 

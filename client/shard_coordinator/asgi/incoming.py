@@ -6,19 +6,14 @@ from typing import Any, Final, Protocol
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.admission.slot_requests import (
-    SLOT_REQUEST,
-    WAITED_S,
-    SlotRequest,
-    needs_slot,
-)
-from shard_coordinator.asgi.base.messages import App, Scope, is_long_poll
+from shard_coordinator.asgi.base.messages import App, Scope
+from shard_coordinator.asgi.base.record import is_long_poll, needs_slot, record_of
+from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.asgi.exchange import ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest
 from shard_coordinator.asgi.link.channels import Channel, Kind
 from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.portable import describe_error
-from shard_coordinator.asgi.polls import CHANNEL
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
@@ -99,16 +94,16 @@ async def serve_forwarded(worker: Owner, channel: Channel, payload: Any) -> None
 
 def _prepare(request: ForwardedRequest, channel: Channel, *, has_slots: bool) -> None:
     scope = request.scope
-    waited_s = scope.pop(WAITED_S, 0.0)
     if is_long_poll(scope):
-        scope[CHANNEL] = channel
+        record_of(scope).poll_channel = channel
     elif has_slots and needs_slot(scope):
-        scope[SLOT_REQUEST] = SlotRequest(lease_now_s() - waited_s, request)
+        record_of(scope).slot_request = SlotRequest(lease_now_s() - request.waited_s, request)
 
 
 def _is_wanted(scope: Scope) -> bool:
     """Return False for a long poll that was ended while it waited to begin."""
-    return CHANNEL not in scope or not scope[CHANNEL].is_unwanted
+    channel = record_of(scope).poll_channel
+    return channel is None or not channel.is_unwanted
 
 
 async def _answer(worker: Owner, question: Control, scope: Scope) -> tuple[Kind, object]:

@@ -11,7 +11,8 @@ from uuid import UUID
 
 from multidict import CIMultiDict
 
-from shard_coordinator.asgi.base.messages import SERVER_PATH, Message, Receive, Scope, prepend
+from shard_coordinator.asgi.base.messages import Message, Receive, Scope, prepend
+from shard_coordinator.asgi.base.record import record_of
 
 BODY_BYTES_MAX: Final = 1024 * 1024
 _TEMPLATE: Final = re.compile(r"(/[^{}]*)\{\w*\}([^{}]*?)/?")
@@ -151,7 +152,7 @@ def route_path(scope: Scope) -> str:
     """Return the path below the application's mount point."""
     path: str = scope["path"]
     root = scope.get("root_path")
-    if not root or SERVER_PATH in scope:  # Litestar's router has removed it already
+    if not root or record_of(scope).server_path is not None:  # Litestar has removed it already
         return path
     return path[len(root) :] if path.startswith(f"{root}/") else path
 

@@ -9,9 +9,10 @@ import pytest
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.admission import slots as slots_module
-from shard_coordinator.asgi.admission.client_watch import Client
-from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST, SlotRequest
 from shard_coordinator.asgi.admission.slots import Slots
+from shard_coordinator.asgi.base.messages import Client
+from shard_coordinator.asgi.base.record import record_of
+from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.executor.loads.request_slots import RequestSlots
 from tests.asgi.rooms import open_rooms
 from tests.client.executor.runs.run_kinds import interruptions, move_for_balance, reported_work
@@ -53,7 +54,7 @@ class Pool:
 
         async def request():
             scope = {"type": "http", "method": "POST", "path": f"/{key}", "headers": []}
-            scope[SLOT_REQUEST] = SlotRequest(lease_now_s(), client)
+            record_of(scope).slot_request = SlotRequest(lease_now_s(), client)
             shard = self.rooms.executor.owned(key)
             if shard is None or not await self.shards.admit(shard, scope):
                 return REROUTED
@@ -152,7 +153,7 @@ async def test_a_request_gives_up_its_slot_after_a_second_of_waiting_for_its_cli
 
     async with open_pool(1) as pool:
         scope = {"type": "http", "method": "POST", "path": "/0"}
-        scope[SLOT_REQUEST] = SlotRequest(began_at := lease_now_s(), None)
+        record_of(scope).slot_request = SlotRequest(began_at := lease_now_s(), None)
         shard = pool.rooms.executor.owned("0")
         assert await pool.shards.admit(shard, scope)
         slow = asyncio.ensure_future(pool.shards.serve(shard, app, scope, receive, send))
@@ -180,7 +181,7 @@ async def test_only_the_waits_of_an_uploads_handler_count_against_its_slot(work_
 
     async with open_pool(1) as pool:
         scope = {"type": "http", "method": "POST", "path": "/0"}
-        scope[SLOT_REQUEST] = SlotRequest(began_at := lease_now_s(), None)
+        record_of(scope).slot_request = SlotRequest(began_at := lease_now_s(), None)
         shard = pool.rooms.executor.owned("0")
         assert await pool.shards.admit(shard, scope)
         upload = asyncio.ensure_future(pool.shards.serve(shard, app, scope, receive, None))

@@ -7,7 +7,7 @@ import pytest
 from fastapi import FastAPI, Request
 
 from shard_coordinator import LeaseLost, Misdirected
-from shard_coordinator.asgi.base.messages import LONG_POLL
+from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from tests.asgi.rooms import open_rooms
 from tests.docs.matching.hosts import manuals_service
 
@@ -26,7 +26,9 @@ async def poll(rooms, handler, *, layers=0, has_left=False):
     scope = {"type": "http", "method": "POST", "path": "/", "headers": [], "query_string": b""}
     shard = rooms.executor.owned("0")
     with contextlib.suppress(Misdirected, LeaseLost):  # the application has sent 500
-        await rooms.shards.serve(shard, app, scope | {LONG_POLL: True}, unread.get, sent.put)
+        await rooms.shards.serve(
+            shard, app, scope | {RECORD: RequestRecord(is_declared_poll=True)}, unread.get, sent.put
+        )
     return sent.get_nowait()["status"]
 
 

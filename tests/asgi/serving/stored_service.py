@@ -8,8 +8,8 @@ from fastapi.responses import StreamingResponse
 
 from shard_coordinator import Executor, LoadRecorder, Stored
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST, SlotRequest
-from shard_coordinator.asgi.base.messages import STORED_KEY
+from shard_coordinator.asgi.base.record import own_record
+from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.serving.stored import StoredKeys
 from shard_coordinator.errors import FencedOut
@@ -91,7 +91,9 @@ class Service:
                 reply.is_complete = not message.get("more_body")
 
         scope = {"type": "http", "method": method, "path": "/", "headers": [], "query_string": b""}
-        scope |= {STORED_KEY: key, SLOT_REQUEST: SlotRequest(lease_now_s(), None), **fields}
+        scope |= fields
+        record = own_record(scope)
+        record.stored_key, record.slot_request = key, SlotRequest(lease_now_s(), None)
         shard = self.executor.owned("0")
         assert await self.shards.admit(shard, scope)
         try:

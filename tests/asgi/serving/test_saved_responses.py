@@ -12,7 +12,7 @@ from fastapi.responses import RedirectResponse
 
 from shard_coordinator import Executor, LoadRecorder, Stored, shard_for
 from shard_coordinator.asgi.admission.slots import Slots
-from shard_coordinator.asgi.base.messages import LONG_POLL, STORED_KEY
+from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.serving.stored import StoredKeys
 from shard_coordinator.errors import FencedOut
@@ -212,7 +212,9 @@ async def test_a_save_has_all_of_another_writes_changes_or_none(service):
     assert (reply.saved[0], service.database.writes) == ({"k": 3}, [["k"]])
 
 
-@pytest.mark.parametrize(("method", "fields"), [("GET", {}), ("POST", {LONG_POLL: True})])
+@pytest.mark.parametrize(
+    ("method", "fields"), [("GET", {}), ("POST", {RECORD: RequestRecord(is_declared_poll=True)})]
+)
 async def test_reads_and_polls_do_not_delay_a_write(service, method, fields):
     async def wait():
         await asyncio.sleep(3)
@@ -301,7 +303,9 @@ async def test_with_show_unsaved_reads_go_on_in_an_outage_unless_they_change_the
 async def test_a_stop_lets_a_response_wait_for_its_save(service, event, is_poll):
     service.database.delay_s = 6
     async with new_executor(service.cluster, "b", forever):
-        request = asyncio.create_task(service.call(add, **({LONG_POLL: True} if is_poll else {})))
+        request = asyncio.create_task(
+            service.call(add, **({RECORD: RequestRecord(is_declared_poll=True)} if is_poll else {}))
+        )
         await asyncio.sleep(0.01)
         if event == "drain":
             await service.cluster.operator().drain_executor("test", "a", reason="test")
@@ -336,7 +340,13 @@ async def test_writes_that_wait_for_slow_saves_do_not_keep_a_new_worker_empty(wr
         statuses.extend([message["status"]] if "status" in message else [])
 
     async def write(key):
-        scope = {"type": "http", "method": "POST", "path": "/", "headers": [], STORED_KEY: key}
+        scope = {
+            "type": "http",
+            "method": "POST",
+            "path": "/",
+            "headers": [],
+            RECORD: RequestRecord(stored_key=key),
+        }
         while True:
             for executor, shards in workers:
                 shard = executor.owned(shard_for(key, 6))

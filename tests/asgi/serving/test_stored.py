@@ -10,7 +10,6 @@ from fastapi import HTTPException
 
 from shard_coordinator import SqlStore, Stored, Switchboard, shard_for
 from shard_coordinator.asgi import Reject, ShardMiddleware, forwarding
-from shard_coordinator.asgi.base.messages import STORED_KEY
 from shard_coordinator.testing import LocalCluster
 from tests.asgi.examples import write_examples
 from tests.asgi.stored_app import build_app
@@ -110,13 +109,13 @@ async def test_a_replaced_value_is_the_shard_state_of_all_open_requests(
     await until(lambda: counts == {"x": 52})
 
 
-@pytest.mark.parametrize("sender", ["current", "released"])
+@pytest.mark.parametrize("sender", ["with a Stored", "without one"])
 @pytest.mark.parametrize("shard_count", [None, 1])
 async def test_each_key_has_its_own_value_through_forwarding_and_an_exit(
     workers: WebWorkers, counts, shard_count, sender, monkeypatch
 ):
-    if sender == "released":  # its link carries only the shard's name
-        monkeypatch.setattr(forwarding, "_SCOPE_KEYS", forwarding._SCOPE_KEYS - {STORED_KEY})
+    if sender == "without one":  # the owner learns only the shard's name
+        monkeypatch.setattr(forwarding, "_restore_record", lambda _: 0.0)
     await start(workers, "a", counts, shard_count=shard_count)
     for key in "xy":
         await workers.post_json(f"/k/{key}", via="a")

@@ -8,7 +8,7 @@ import pytest
 from fastapi import Request, Response
 
 from shard_coordinator import FencedOut, Stored
-from shard_coordinator.asgi.base.messages import LONG_POLL
+from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from tests.asgi.serving.stored_service import WRITE_S, add, answering, read, service_of, streaming
 
 
@@ -109,7 +109,7 @@ async def test_in_an_outage_a_key_with_an_awaited_change_refuses_before_the_hand
 @pytest.mark.parametrize(
     "fields",
     [
-        {LONG_POLL: True},
+        {RECORD: RequestRecord(is_declared_poll=True)},
         {"headers": [(b"accept", b"text/event-stream")]},
         {"headers": [(b"accept", b"application/json, Text/Event-Stream;q=0.9")]},
     ],

@@ -9,29 +9,14 @@ gunicorn takes that for a disconnect.
 
 import asyncio
 from collections.abc import Awaitable
-from typing import Final, Protocol
+from typing import Final
 
 from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator.asgi.base.messages import Message, Receive, Scope
+from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.servers.body_limit import may_exceed_limit, stated_length
 
 SMALL_BODY_BYTES: Final = 64 * 1024
-ON_BODY_READ: Final = "shard_coordinator.on_body_read"
-"""In the scope, a function to call when `Client.read_bytes` has grown."""
-
-
-class Client(Protocol):
-    """The sender of a request that has not begun."""
-
-    @property
-    def read_bytes(self) -> int | None:
-        """How much of the body was read in advance. None if another worker does that."""
-
-    async def keep_body(self) -> None:
-        """Let a small body outlast a disconnect. This waits only for one of a stated length."""
-
-    async def client_left(self) -> bool:
-        """Wait for a disconnect, or return False if it cannot be seen. This may be cancelled."""
 
 
 def has_small_body(scope: Scope) -> bool:
@@ -122,7 +107,7 @@ class ClientWatch:
             self._body += (part := message.get("body", b""))
             self.read_bytes += len(part)
             self._has_more = message.get("more_body", False)
-            if on_body_read := self._scope.get(ON_BODY_READ):
+            if on_body_read := record_of(self._scope).on_body_read:
                 on_body_read()
         if self._reader is not None:
             self._changed.set()

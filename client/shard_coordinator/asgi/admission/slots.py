@@ -21,17 +21,13 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.held_slot import release_slot
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.admission.slot_order import Account, SlotOrder
-from shard_coordinator.asgi.admission.slot_requests import (
-    SESSION,
-    SLOT_REQUEST,
-    Outcome,
-    SlotRequest,
-)
 from shard_coordinator.asgi.admission.slot_use import SlotUse
 from shard_coordinator.asgi.admission.turn_queue import TurnQueue, refuse
 from shard_coordinator.asgi.admission.turns import admits_requests
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import RELEASE_SLOT, App, Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.base.record import record_of
+from shard_coordinator.asgi.base.slot_requests import Outcome, SlotRequest
 from shard_coordinator.ownership.activity import Use
 from shard_coordinator.ownership.shard import Shard
 
@@ -124,7 +120,7 @@ class Slots:
 
         Unless the outcome is `MOVED`, call `run` next, without suspending.
         """
-        request: SlotRequest = scope[SLOT_REQUEST]
+        request = _slot_request(scope)
         queue = self._queues.get(key) or self._open(key)
         queue.members += 1
         request.outcome = Outcome.MOVED
@@ -209,9 +205,10 @@ class Slots:
 
     async def run(self, handler: App, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the handler in the request's slot, or respond for `app` if it has got none."""
-        request = scope.pop(SLOT_REQUEST)
+        request, record = _slot_request(scope), record_of(scope)
+        record.slot_request = None
         if request.outcome is Outcome.GRANTED:
-            release = scope[RELEASE_SLOT] = functools.partial(self._release, request)
+            release = record.release_slot = functools.partial(self._release, request)
             use, token = SlotUse(receive, send, release), release_slot.set(release)
             try:
                 await handler(scope, use.receive, use.send)
@@ -235,7 +232,7 @@ class Slots:
 
     async def run_for_session(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run a `Sticky` request in a slot. A session cannot move, so its wait counts as work."""
-        await self.acquire(scope.get(SESSION), scope)
+        await self.acquire(record_of(scope).session, scope)
         await self.run(app, app, scope, receive, send)
 
     def _release(self, request: SlotRequest) -> None:
@@ -302,3 +299,9 @@ class Slots:
         period = int(now // _DURATIONS_S)
         longest_s = max(self._longest_s.get(period, 0.0), self._longest_s.get(period - 1, 0.0))
         return min(2 * longest_s, self._move_wait_max_s)
+
+
+def _slot_request(scope: Scope) -> SlotRequest:
+    if (request := record_of(scope).slot_request) is None:
+        raise TypeError("the request was not prepared for a slot")
+    return request

@@ -21,18 +21,16 @@ from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.asgi.admission.client_watch import ON_BODY_READ, SMALL_BODY_BYTES, Client
+from shard_coordinator.asgi.admission.client_watch import SMALL_BODY_BYTES
 from shard_coordinator.asgi.admission.turns import Turns, Waiter
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import App, Scope, Send, is_long_poll, is_write
+from shard_coordinator.asgi.base.messages import App, Client, Scope, Send, is_write
+from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import stated_length
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
-
-REFUSED: Final = "shard_coordinator.refused"
-"""In the scope of a request that must not run. It gets `refuse` instead."""
 
 REQUESTS_MAX: Final = 20_000
 BYTES_MAX: Final = 256 * 1024 * 1024
@@ -87,7 +85,7 @@ class TurnQueue:
         *,
         follows_key: bool = False,
     ) -> bool:
-        """Wait for a turn. Return False if the request is `REFUSED`, or must follow its key."""
+        """Wait for a turn. Return False if the request is refused, or must follow its key."""
         if client is not None and runs_without_client(scope):
             await client.keep_body()
         request = _Request(shard, scope, client, follows_key=follows_key)
@@ -128,7 +126,7 @@ class TurnQueue:
             request.unseen_bytes = SMALL_BODY_BYTES
             self._unseen_bytes += request.unseen_bytes
         elif length is None:
-            request.scope[ON_BODY_READ] = partial(self._count_read_body, request, client)
+            record_of(request.scope).on_body_read = partial(self._count_read_body, request, client)
             self._count_read_body(request, client)
         if self._may_drop(request):
             request.watch = asyncio.create_task(self._watch(request, client))
@@ -162,7 +160,7 @@ class TurnQueue:
         self._late_count -= 1
         self._late_bytes -= request.size
         self._unseen_bytes -= request.unseen_bytes
-        request.scope.pop(ON_BODY_READ, None)
+        record_of(request.scope).on_body_read = None
         if request.watch is not None:
             request.watch.cancel()
             request.watch = None
@@ -187,7 +185,7 @@ class TurnQueue:
 
     def _refuse(self, request: _Request) -> None:
         self._remove_late(request)
-        request.scope[REFUSED] = True
+        record_of(request.scope).is_refused = True
         request.dismiss()
 
 

@@ -1,7 +1,7 @@
 """ASGI types, and helpers for its messages."""
 
 from collections.abc import Awaitable, Callable, MutableMapping
-from typing import Any, Final
+from typing import Any, Final, Protocol
 
 Scope = MutableMapping[str, Any]
 Message = MutableMapping[str, Any]
@@ -9,11 +9,6 @@ Receive = Callable[[], Awaitable[Message]]
 Send = Callable[[Message], Awaitable[None]]
 App = Callable[[Scope, Receive, Send], Any]
 
-STORED_KEY: Final = "shard_coordinator.key"  # in the scope, because a shard can have many keys
-AWAITS_SAVE: Final = "shard_coordinator.awaits_save"  # in the scope: true while a response is held
-RELEASE_SLOT: Final = "shard_coordinator.release_slot"  # in the scope of a request that has a slot
-SERVER_PATH: Final = "shard_coordinator.path"  # in the scope, if Litestar has changed its `path`
-LONG_POLL: Final = "shard_coordinator.long_poll"  # in the scope of a request that is not work
 SERVICE_RESTART: Final = 1012  # the WebSocket close code that asks a client to reconnect
 _PRIVATE_RESTART: Final = 4012
 _READ_METHODS: Final = ("GET", "HEAD", "OPTIONS")
@@ -25,9 +20,18 @@ def is_write(scope: Scope) -> bool:
     return scope.get("method", "GET") not in _READ_METHODS and scope["type"] == "http"
 
 
-def is_long_poll(scope: Scope) -> bool:
-    """Whether it is a declared poll. A WebSocket is none, even if `long_polls` matches it."""
-    return LONG_POLL in scope and scope["type"] == "http"
+class Client(Protocol):
+    """The sender of a request that has not begun."""
+
+    @property
+    def read_bytes(self) -> int | None:
+        """How much of the body was read in advance. None if another worker does that."""
+
+    async def keep_body(self) -> None:
+        """Let a small body outlast a disconnect. This waits only for one of a stated length."""
+
+    async def client_left(self) -> bool:
+        """Wait for a disconnect, or return False if it cannot be seen. This may be cancelled."""
 
 
 class Progress:

@@ -6,7 +6,7 @@ worker that runs the handler ends a poll: `quiet` chooses the moment, and `excha
 `forwarded` asks the owner to end it, and passes on the result.
 """
 
-from shard_coordinator.asgi.polls.exchange import CHANNEL, PollExchange
+from shard_coordinator.asgi.polls.exchange import PollExchange
 from shard_coordinator.asgi.polls.forwarded import ForwardedPoll
 
-__all__ = ["CHANNEL", "ForwardedPoll", "PollExchange"]
+__all__ = ["ForwardedPoll", "PollExchange"]

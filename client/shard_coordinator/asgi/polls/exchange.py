@@ -16,22 +16,13 @@ import math
 from typing import Final
 
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import (
-    AWAITS_SAVE,
-    App,
-    Message,
-    Receive,
-    Scope,
-    Send,
-)
+from shard_coordinator.asgi.base.messages import App, Message, Receive, Scope, Send
+from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.exchange import Exchange
-from shard_coordinator.asgi.link.channels import Channel
 from shard_coordinator.asgi.polls.blocks import PollBlocks
 from shard_coordinator.asgi.polls.quiet import Stage, end_when_quiet, let_handlers_run
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.ownership.activity import Activity, request_blocks
-
-CHANNEL: Final = "shard_coordinator.channel"  # in a forwarded poll's scope, until it begins
 
 _QUIET_WAIT_S: Final = 2.0  # a shard that goes on serving may never be quiet
 _DISCONNECT_S: Final = 0.25  # for the application to act on a disconnect
@@ -58,7 +49,9 @@ class PollExchange(Exchange):
         self._receivers: Final[set[asyncio.Timeout]] = set()
         self.blocks = PollBlocks(activity, self._is_running)
         request_blocks.set(self.blocks)
-        self._channel: Final[Channel | None] = scope.pop(CHANNEL, None)
+        record = record_of(scope)
+        self._channel: Final = record.poll_channel
+        record.poll_channel = None
         if self._channel is not None:
             self._channel.on_unwanted = self._end_for_forwarder
 
@@ -68,7 +61,7 @@ class PollExchange(Exchange):
 
         It also waits for a response that awaits its save, which may hold an item that was taken.
         """
-        return self._has_whole_body or self._scope.get(AWAITS_SAVE, False) or super().is_work
+        return self._has_whole_body or record_of(self._scope).awaits_save or super().is_work
 
     @property
     def is_ending(self) -> bool:

@@ -6,7 +6,8 @@ A forwarded request must pass through them in its owner: they route it, and hand
 from collections.abc import Awaitable, Callable
 from typing import Any, Final, TypeVar
 
-from shard_coordinator.asgi.base.messages import SERVER_PATH, App, Receive, Scope, Send
+from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.base.record import own_record
 from shard_coordinator.asgi.servers.aborts import AbortGuard
 
 RunLifespan = Callable[[App, Scope, Receive, Send], Awaitable[None]]
@@ -73,7 +74,7 @@ class _LitestarRouter:
         return getattr(self._router, name)
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
-        scope[SERVER_PATH] = scope["path"]
+        own_record(scope).server_path = scope["path"]
         await self._router(scope, receive, send)
 
     async def lifespan(self, receive: Receive, send: Send) -> None:

@@ -10,21 +10,14 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.contexts import current_run
-from shard_coordinator.asgi.admission.client_watch import Client
-from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST, Outcome
 from shard_coordinator.asgi.admission.slots import Slots
-from shard_coordinator.asgi.admission.turn_queue import REFUSED, TurnQueue, refuse
+from shard_coordinator.asgi.admission.turn_queue import TurnQueue, refuse
 from shard_coordinator.asgi.admission.turns import Charge, Turns, admits_requests
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import (
-    App,
-    Receive,
-    Scope,
-    Send,
-    is_long_poll,
-    with_header,
-)
+from shard_coordinator.asgi.base.messages import App, Client, Receive, Scope, Send, with_header
+from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond
+from shard_coordinator.asgi.base.slot_requests import Outcome
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls import PollExchange
 from shard_coordinator.asgi.rejection import OpenState, Reject, RejectedShard, as_rejection
@@ -170,13 +163,13 @@ class LocalShards:
             is_allowed = await check.decision()
             if not (is_allowed and admits_requests(shard)):
                 return False
-        if self.slots is not None and (request := scope.get(SLOT_REQUEST)) is not None:
+        if self.slots is not None and (request := record_of(scope).slot_request) is not None:
             await self.slots.acquire(shard, scope)
             return request.outcome is not Outcome.MOVED
         if not self.turns.try_request(shard):
             has_turn = await self.turn_queue.wait(shard, scope, client, follows_key=True)
             if not (has_turn and admits_requests(shard)):
-                return REFUSED in scope
+                return record_of(scope).is_refused
         if shard.activity.holds_messages and scope["type"] == "websocket":
             # It would be closed without a response, and lose what its client had sent.
             await asyncio.sleep(_HANDSHAKE_RETRY_S)
@@ -184,7 +177,7 @@ class LocalShards:
         return True
 
     async def wait_for_turn(self, scope: Scope, client: Client | None) -> None:
-        """Wait until a request without a shard may begin, or is `REFUSED`."""
+        """Wait until a request without a shard may begin, or is refused."""
         if not self.turns.try_request(None):
             await self.turn_queue.wait(None, scope, client)
 
@@ -192,9 +185,10 @@ class LocalShards:
         self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send
     ) -> Awaitable[None]:
         """Run the application, or refuse the request. The caller must not suspend after `admit`."""
-        if REFUSED in scope:
+        record = record_of(scope)
+        if record.is_refused:
             return refuse(app, scope, send)
-        if self.slots is None or SLOT_REQUEST not in scope:
+        if self.slots is None or record.slot_request is None:
             return self._serve(shard, app, scope, receive, send)
         return self.slots.run(partial(self._serve, shard, app), app, scope, receive, send)
 

@@ -7,12 +7,12 @@ from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.admission.slot_requests import SLOT_REQUEST
 from shard_coordinator.asgi.admission.slots import Slots
-from shard_coordinator.asgi.admission.turn_queue import REFUSED, refuse
+from shard_coordinator.asgi.admission.turn_queue import refuse
 from shard_coordinator.asgi.admission.turns import Turns
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, is_long_poll
+from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
+from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls import ForwardedPoll, PollExchange
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
@@ -50,7 +50,7 @@ class OpenRequests:
 
     async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Run the application until it returns or an exit ends it."""
-        if REFUSED in scope:
+        if record_of(scope).is_refused:
             await refuse(app, scope, send)
         elif scope["type"] == "websocket":
             socket = SocketExchange(scope, receive, send, self._clean_ups, turns=self._turns)
@@ -59,7 +59,7 @@ class OpenRequests:
             poll = PollExchange(scope, receive, send, self.activity)
             await self.run(poll, functools.partial(app, scope, poll.receive))
         else:
-            if self._slots is not None and SLOT_REQUEST in scope:
+            if self._slots is not None and record_of(scope).slot_request is not None:
                 app = functools.partial(self._slots.run_for_session, app)
             await self.run(Exchange(scope, send), functools.partial(app, scope, receive))
 

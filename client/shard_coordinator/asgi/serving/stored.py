@@ -5,15 +5,8 @@ from collections.abc import AsyncIterator, Callable, Container
 from typing import Any, Final, Self
 
 from shard_coordinator.asgi.base.counts import RequestCounts
-from shard_coordinator.asgi.base.messages import (
-    LONG_POLL,
-    STORED_KEY,
-    App,
-    Receive,
-    Scope,
-    Send,
-    is_write,
-)
+from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, is_write
+from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.serving.stored_response import (
@@ -108,7 +101,7 @@ class StoredKeys:
         shard, writes, response = scope["state"]["shard"], is_write(scope), None
         waits = self._holds_writes if writes else self._holds_reads and may_wait(scope)
         use: KeyUse[Entry] = KeyUse(
-            is_changing=writes and LONG_POLL not in scope,
+            is_changing=writes and not is_long_poll(scope),
             is_read=not (writes or waits) and scope["type"] == "http",
             may_confirm=not waits,
         )
@@ -130,7 +123,7 @@ class StoredKeys:
                 raise
 
     def _key_of(self, scope: Scope, shard: Shard) -> str:
-        key = scope.get(STORED_KEY)
+        key = record_of(scope).stored_key
         if key is None:  # the sender has no `Stored`
             key = shard.key if self._shard_count is None else self._read_key(scope)
         if isinstance(key, str) and shard.key == self._shard_of(key):

@@ -14,15 +14,13 @@ import asyncio
 import contextlib
 import logging
 import math
+from collections.abc import Callable
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import (
-    AWAITS_SAVE,
-    LONG_POLL,
-    RELEASE_SLOT,
     SERVICE_RESTART,
     App,
     Message,
@@ -31,6 +29,7 @@ from shard_coordinator.asgi.base.messages import (
     Send,
     is_write,
 )
+from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond, respond_with
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.errors import OutcomeUnknown, Refused, ShardCoordinatorError, Unavailable
@@ -57,7 +56,7 @@ def may_wait(scope: Scope) -> bool:
     """
     if is_write(scope):
         return True
-    if scope["type"] != "http" or LONG_POLL in scope:
+    if scope["type"] != "http" or is_long_poll(scope):
         return False
     for name, value in scope["headers"]:
         if name == b"accept" and b"text/event-stream" in value.lower():
@@ -156,7 +155,7 @@ class StoredResponse:
                 if not self._waits:
                     self._keys.record_start()
             if self._waits:
-                self._scope[AWAITS_SAVE] = True
+                record_of(self._scope).awaits_save = True
                 self._bytes_left = _length_of(message)
                 if self._bytes_left != math.inf:
                     self._start = message
@@ -183,8 +182,9 @@ class StoredResponse:
         scope, keys = self._scope, self._keys
         if keys is None:
             return
-        scope[AWAITS_SAVE] = True
-        slot_timer = self._release_slot(keys, is_end=is_end) if RELEASE_SLOT in scope else None
+        record = record_of(scope)
+        record.awaits_save, release = True, record.release_slot
+        slot_timer = None if release is None else _release_slot(release, keys, is_end=is_end)
         try:
             if keys.is_write:
                 await keys.save(is_success=self._is_success)
@@ -203,20 +203,9 @@ class StoredResponse:
         finally:
             if slot_timer is not None:
                 slot_timer.cancel()
-        scope[AWAITS_SAVE] = is_end
+        record.awaits_save = is_end
         self._waits = keys.is_write and self._bytes_left > 0
         keys.record_start()
-
-    def _release_slot(self, keys: RequestKeys, *, is_end: bool) -> asyncio.TimerHandle | None:
-        """Free the request's slot, or a slow database would leave none for other keys.
-
-        A stream still has its work to do, which the slots limit. So it gets a timer instead.
-        """
-        release = self._scope[RELEASE_SLOT]
-        if is_end:
-            release()
-            return None
-        return asyncio.get_running_loop().call_later(_STREAM_SLOT_S - keys.unsaved_s(), release)
 
     async def explain(self, error: Exception) -> bool:
         """Respond to the application's exception if it is the store's. Return whether it was."""
@@ -272,3 +261,16 @@ def _length_of(start: Message) -> float:
             if name.lower() == b"content-length" and value.isdigit():
                 return int(value)
     return math.inf
+
+
+def _release_slot(
+    release: Callable[[], object], keys: RequestKeys, *, is_end: bool
+) -> asyncio.TimerHandle | None:
+    """Free a waiting request's slot, or a slow database would leave none for other keys.
+
+    A stream still has its work to do, which the slots limit. So it gets a timer instead.
+    """
+    if is_end:
+        release()
+        return None
+    return asyncio.get_running_loop().call_later(_STREAM_SLOT_S - keys.unsaved_s(), release)

@@ -3,15 +3,7 @@
 import enum
 from typing import Final
 
-from shard_coordinator.asgi.admission.client_watch import Client
-from shard_coordinator.asgi.base.messages import Scope, is_long_poll
-
-SLOT_REQUEST: Final = "shard_coordinator.slot_request"
-"""The scope key of the request's `SlotRequest`."""
-WAITED_S: Final = "shard_coordinator.waited_s"
-"""In a forwarded scope: how much of `timeout_s` the request has already used."""
-SESSION: Final = "shard_coordinator.session"
-"""In the scope of a `Sticky` request: a number for its session, by which sessions take turns."""
+from shard_coordinator.asgi.base.messages import Client
 
 
 class Outcome(enum.Enum):
@@ -33,8 +25,3 @@ class SlotRequest:
         self.arrived_at: Final = arrived_at
         self.client: Final = client
         self.outcome = Outcome.MOVED
-
-
-def needs_slot(scope: Scope) -> bool:
-    """Whether a keyed request counts toward the limit."""
-    return scope.get("type") == "http" and not is_long_poll(scope)
