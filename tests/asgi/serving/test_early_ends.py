@@ -45,6 +45,7 @@ class Service:
         self.cluster.down()
         await asyncio.sleep(13)
         self.cluster.up()
+        await asyncio.sleep(5)
 
 
 @contextlib.asynccontextmanager
@@ -160,7 +161,6 @@ async def test_a_key_whose_restart_fails_after_a_lost_lease_has_started_before(o
         await service.get("old")
         is_down = True
         await service.lose_lease()
-        await asyncio.sleep(5)
         assert await service.get("never-started") == 503
         await asyncio.sleep(90)
         assert await service.keys() == ["old"]
