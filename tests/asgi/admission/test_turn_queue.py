@@ -145,9 +145,15 @@ async def test_abandoned_writes_are_dropped_only_while_the_queue_is_crowded(
     monkeypatch.setattr(turn_queue, "_CROWDED_BYTES", 150_000)
     await start_both(workers)
     posts, body = [], BODIES["small"]
+
+    async def once_late():
+        yield body[:1]
+        await until(lambda: queue._late_count == len(posts))
+        yield body[1:]
+
     with no_turns(workers["a"]) as queue:
         for _ in range(5):
-            posts.append(post(workers, in_chunks(body) if is_chunked else body, via))
+            posts.append(post(workers, once_late() if is_chunked else body, via))
             await until(lambda: queue._late_bytes + queue._unseen_bytes > len(posts) * len(body))
         await abandon(workers, posts, via)
         await until(lambda: queue._late_count == 2)

@@ -128,7 +128,10 @@ class TurnQueue:
         elif length is None:
             record_of(request.scope).on_body_read = partial(self._count_read_body, request, client)
             self._count_read_body(request, client)
-        if self._may_drop(request):
+        self._watch_if_droppable(request, client)
+
+    def _watch_if_droppable(self, request: _Request, client: Client) -> None:
+        if request.watch is None and self._may_drop(request):
             request.watch = asyncio.create_task(self._watch(request, client))
 
     def _may_drop(self, request: _Request) -> bool:
@@ -141,6 +144,7 @@ class TurnQueue:
         read_bytes = client.read_bytes or 0
         is_large = read_bytes > SMALL_BODY_BYTES
         self._set_size(request, body_bytes=_BUFFERED_BYTES if is_large else read_bytes)
+        self._watch_if_droppable(request, client)
         self._schedule_check()
 
     def _set_size(self, request: _Request, *, body_bytes: float) -> None:
