@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator.errors import Misdirected
+from shard_coordinator.errors import Misdirected, Unavailable
 from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.ownership.store_reports import StoreReports
@@ -30,6 +30,7 @@ from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import (
     ForeignValue,
     StoredValue,
+    explain_to_request,
     keeping_for_blocks,
     saving_at_end,
 )
@@ -234,7 +235,11 @@ class Stored(Generic[T]):
                     with keeping_for_blocks(cache, value):
                         yield value
                 return
-            await cache.refresh(run, name)
+            try:
+                await cache.refresh(run, name)
+            except Unavailable as error:
+                explain_to_request(error)
+                raise
             if await other_keys.may_change(cache, run, name, request_key):
                 use: KeyUse[Entry] = KeyUse(is_own=False, may_confirm=False, saves_at_end=True)
                 async with (

@@ -9,6 +9,7 @@ from fastapi import Request, Response
 
 from shard_coordinator import FencedOut, Stored
 from shard_coordinator.asgi.base.record import RECORD, RequestRecord
+from shard_coordinator.stored.entries import OpenShard
 from tests.asgi.serving.stored_service import WRITE_S, add, answering, read, service_of, streaming
 
 
@@ -150,6 +151,22 @@ async def test_a_read_survives_a_deletion_during_its_wait(service):
     assert (reply.status, reply.is_complete, reply.error) == (200, True, None)
 
 
+@pytest.mark.parametrize("outage_s", [1, 12])
+async def test_a_block_that_cannot_begin_in_an_outage_gets_503(service, outage_s, monkeypatch):
+    async def add_order(request: Request):
+        async with service.store.use(request.state.shard, "order-k") as order:
+            order.value["count"] += 1
+
+    monkeypatch.setattr(OpenShard, "is_home_of", lambda _run, key: key == "k")
+    await service.call(add_order)
+    service.database.refused.add("order-k")
+    replies = await asyncio.gather(
+        service.call(add_order), after(outage_s, service.call(add_order))
+    )
+    service.database.refused.clear()
+    assert [(reply.status, reply.error) for reply in replies] == [(503, None)] * 2
+
+
 # Refusals
 
 
@@ -228,5 +245,5 @@ async def test_a_discarded_change_that_may_have_been_confirmed_pages(cause, then
         if then_writes:
             await after(0.15, service.call(add))
         await asyncio.gather(*streams)
-        (page,) = await service.pages()
-    assert "key 'k' lost its unsaved changes" in page
+        pages = await service.pages()
+    assert ["key 'k' lost its unsaved changes" in page for page in pages] == [True]
