@@ -58,6 +58,12 @@ async def in_chunks(body):
         yield body[offset : offset + 10_000]
 
 
+async def assert_soon(is_met):
+    with contextlib.suppress(TimeoutError):
+        await until(is_met)
+    assert is_met()
+
+
 def is_digest(request):
     return request.path.endswith("/digest")
 
@@ -112,7 +118,7 @@ async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via,
             request = asyncio.create_task(workers.get("/k/x/bytes?count=1", via=via))
         await until(lambda: queue._late_count)
         request.cancel()
-        await until(lambda: not queue._late_count)
+        await assert_soon(lambda: not queue._late_count)
     assert await workers.who_serves("/k/x", via=via) == "a"
     assert not {"digest called", "bytes called"} & set(workers.events)
     assert not workers["a"].counts.errors
@@ -132,7 +138,7 @@ async def test_a_write_whose_client_has_left_runs_with_its_body(
         if body == "key moves":
             await workers.begin_handoff("x", to="b")
             await until(lambda: workers["b"].executor.owned("x"))
-    await until(lambda: bodies_read)
+    await assert_soon(lambda: bodies_read)
     assert bodies_read == [content]
     assert not workers["a"].counts.errors
 
@@ -156,8 +162,8 @@ async def test_abandoned_writes_are_dropped_only_while_the_queue_is_crowded(
             posts.append(post(workers, once_late() if is_chunked else body, via))
             await until(lambda: queue._late_bytes + queue._unseen_bytes > len(posts) * len(body))
         await abandon(workers, posts, via)
-        await until(lambda: queue._late_count == 2)
-    await until(lambda: workers.events.count("digest called") == 2)
+        await assert_soon(lambda: queue._late_count == 2)
+    await assert_soon(lambda: workers.events.count("digest called") == 2)
     assert workers["a"].counts.errors == {"overloaded": 3}
     assert caplog.text.count("abandoned_write_dropped") == 1
     assert not queue._late_bytes + queue._unseen_bytes

@@ -108,7 +108,8 @@ async def test_a_command_that_never_ends_is_killed_and_its_shard_moves(fleet, mo
         monkeypatch.setattr(module, "MOVE_WAIT_S", 3)
     monkeypatch.setattr(work, "_BALANCE_WAIT_S", 3)
     async with fleet.moving(**options):
-        await until(lambda: "b runs" in fleet.log())
+        with contextlib.suppress(TimeoutError):
+            await until(lambda: "b runs" in fleet.log())
         assert fleet.log()[2:] == ["a asked", "b runs"]
         assert not await fleet.events("handoff_aborted")
         assert "TimeoutExpired" in (await fleet.events("stop_failed"))[0].detail
