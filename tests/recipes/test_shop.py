@@ -19,7 +19,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(900)]
 
-SEAT_COUNT, BUYER_COUNT, BUYERS_AT_ONCE = 500, 2000, 60
+SEAT_COUNT, BUYER_COUNT, WAVE_COUNT, BUYERS_AT_ONCE = 500, 2000, 4, 60
 HOLD_S = 5  # in place of the recipe's minutes, so that some buyers are too late
 OUTAGE_S = 12  # above the store's `timeout_s`
 PAYMENTS = '''
@@ -34,7 +34,10 @@ async def charge(order):
     state = "declined" if order.endswith("08") else "charged"
     insert = "INSERT INTO charges VALUES (?, ?) ON CONFLICT DO UPDATE SET id = id RETURNING state"
     rows = await asyncio.to_thread(execute, insert, order, state)
-    await asyncio.sleep(10 if order.endswith("00") else 0.2)  # the first outlasts the hold
+    await asyncio.sleep(0.2)
+    select = "SELECT 1 FROM charges WHERE id = ? AND state = 'charged'"
+    while int(order[1:]) < 4 and execute(select, order):
+        await asyncio.sleep(0.2)  # the first seat's payment is confirmed only after its refund
     return rows == [("charged",)]
 
 async def cancel(order):
@@ -47,6 +50,7 @@ async def cancel(order):
 class Shop:
     def __init__(self, service, http):
         self.service, self.http = service, http
+        self.admitted = 0
         self.statuses = {}
         """The last status of each buyer who is done. It is None after a broken connection."""
 
@@ -82,23 +86,30 @@ class Shop:
 
         async def take_buyers():
             for number in numbers:
+                await until(lambda number=number: number < self.admitted, within_s=600)
                 seat = number * SEAT_COUNT // BUYER_COUNT
                 await self.buy(f"o{number}", seat, is_patient=draws.random() < 0.5)
 
         numbers, draws = iter(range(BUYER_COUNT)), random.Random(0)
         await asyncio.gather(*(take_buyers() for _ in range(BUYERS_AT_ONCE)))
 
-    async def owner_after(self, buyer_count):
-        await until(lambda: len(self.statuses) >= buyer_count, within_s=300)
+    async def begin_wave(self):
+        """Admit more buyers, and return the event's owner while they are being served."""
+        done_count, self.admitted = self.admitted, self.admitted + BUYER_COUNT // WAVE_COUNT
+        await until(lambda: len(self.statuses) >= done_count + BUYERS_AT_ONCE, within_s=300)
         return (await self.service.operator.shard("shop", "gala")).executor
 
     async def disturb(self):
+        """Each wave of buyers but the first meets one fault."""
         service = self.service
-        owner = await self.owner_after(BUYER_COUNT // 5)
+        await self.begin_wave()
+        await until(lambda: len(self.statuses) == self.admitted, within_s=300)
+        owner = await self.begin_wave()
         drain = await service.operator.drain_executor("shop", owner, reason="test", force=True)
         await service.operator.wait_drained("shop", drain.id)
-        await service.kill_worker((await self.owner_after(2 * BUYER_COUNT // 5)).partition("-")[0])
-        await self.owner_after(4 * BUYER_COUNT // 5)
+        await service.kill_worker((await self.begin_wave()).partition("-")[0])
+        await until(lambda: len(self.statuses) == self.admitted, within_s=300)
+        await self.begin_wave()
         with self.connect("shop.db") as database:
             database.execute("BEGIN IMMEDIATE")
             await asyncio.sleep(OUTAGE_S)
@@ -131,6 +142,6 @@ async def test_no_seat_is_sold_twice_and_each_charge_ends_with_a_seat_or_a_refun
     assert {order for order, state in charges.items() if state == "charged"} == tickets.keys()
     assert {order for order, status in shop.statuses.items() if status == 200} <= tickets.keys()
     assert {shop.statuses[order] for order in tickets}.isdisjoint({402, 409})
-    assert set(shop.statuses.values()) <= {200, 402, 409, 502, 503, None}
+    assert {200, 402, 409, 503} <= set(shop.statuses.values()) <= {200, 402, 409, 502, 503, None}
     assert "refunded" in charges.values()
     print(Counter(shop.statuses.values()), Counter(charges.values()))  # noqa: T201

@@ -20,7 +20,7 @@ import msgspec
 
 MISSING: Final = object()
 """The child of a field that does not exist."""
-SCALARS: Final = frozenset({str, int, float, bool, bytes, type(None)})
+SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, type(None)})
 
 _CACHED_TYPES: Final = 1024
 _CONSTANTS: Final[tuple[type, ...]] = (
