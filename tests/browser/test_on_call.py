@@ -73,7 +73,7 @@ async def test_moves_are_unknown_until_their_events_are_loaded(
     ring.load([Event(id=next(ids), at_ms=began_ms, kind=EventKind.BALANCER_RESUMED, by="ops")])
     # Seven events share each time, so a page ends among them.
     times = (began_ms + number // 7 * 7 * 600_000 // moves for number in range(moves))
-    ring.load(Event(id=next(ids), at_ms=at, kind=EventKind.HANDOFF_STARTED) for at in times)
+    ring.load(Event(id=next(ids), at_ms=at, kind=EventKind.HANDOFF_FINISHED) for at in times)
     namespace.events = ring
     point = {
         "hottest": 0.3,
