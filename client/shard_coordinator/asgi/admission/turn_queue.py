@@ -39,6 +39,8 @@ _BUFFERED_BYTES: Final = 256 * 1024  # about as much of a large body as servers 
 _LATE_S: Final = 0.5
 _CHECK_S: Final = 0.1
 _LOG_INTERVAL_S: Final = 10.0
+_NO_TURN: Final = "request_got_no_turn path=%r waiting=%d waiting_bytes=%d hint=%s"
+_DROPPED: Final = "abandoned_write_dropped path=%r waiting=%d waiting_bytes=%d hint=%s"
 
 
 def runs_without_client(scope: Scope) -> bool:
@@ -110,7 +112,7 @@ class TurnQueue:
             self._add_late(request)
         while self._late_count > REQUESTS_MAX or self._late_bytes > BYTES_MAX:
             longest = max(self._late.values(), key=len)
-            self._report_overload("request_got_no_turn", newest := next(reversed(longest)))
+            self._report_overload(_NO_TURN, newest := next(reversed(longest)))
             self._refuse(newest)
         if self._new:
             self._schedule_check()
@@ -172,15 +174,14 @@ class TurnQueue:
     async def _watch(self, request: _Request, client: Client) -> None:
         if await client.client_left() and self._may_drop(request):
             if runs_without_client(request.scope):
-                self._report_overload("abandoned_write_dropped", request)
+                self._report_overload(_DROPPED, request)
             self._refuse(request)
 
-    def _report_overload(self, event: str, request: _Request) -> None:
+    def _report_overload(self, template: str, request: _Request) -> None:
         self._counts.errors["overloaded"] += 1
-        if self._log_throttle.allows(lease_now_s(), event):
+        if self._log_throttle.allows(lease_now_s(), template):
             _log.warning(
-                "%s path=%r waiting=%d waiting_bytes=%d hint=%s",
-                event,
+                template,
                 request.scope["path"],
                 self._late_count,
                 self._late_bytes,

@@ -123,7 +123,7 @@ class StoredKeys:
                 raise
 
     def _key_of(self, scope: Scope, shard: Shard) -> str:
-        key = record_of(scope).stored_key
+        key: object = record_of(scope).stored_key
         if key is None:  # the sender has no `Stored`
             key = shard.key if self._shard_count is None else self._read_key(scope)
         if isinstance(key, str) and shard.key == self._shard_of(key):
