@@ -10,6 +10,7 @@ import logging
 import math
 import zlib
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final
 
 from shard_coordinator import errors
@@ -102,24 +103,21 @@ class Delivery:
         """Deliver a request that cannot run here at present."""
         receive = client.receive
         portable = self._scope_for_owner(scope, worker.lifespan)
-        if runs_without_client(scope):
+        first = None
+        if has_small_body(scope):  # it goes with the request, which saves a round trip
+            first = await client.receive_small_body()
+        elif runs_without_client(scope):
             await client.keep_body()  # it may wait for its key here, or for a turn in the owner
-        # A small body goes with the request, which saves a round trip between the workers.
-        first = await client.receive_small_body() if has_small_body(scope) else None
         set_limit = limit_setter(scope, receive, send) if SENDER_LIMIT in portable else None
-
-        def forward_on_link(link: Link, key: str) -> Awaitable[None]:
-            return forward(
-                link,
-                key,
-                portable,
-                client,
-                send,
-                first=first,
-                relays=worker.relays,
-                set_limit=set_limit,
-            )
-
+        forward_on_link = partial(
+            forward,
+            scope=portable,
+            client=client,
+            send=send,
+            first=first,
+            relays=worker.relays,
+            set_limit=set_limit,
+        )
         try:
             # Most requests need none of the lookups, retries and deadlines of `_retry`.
             if isinstance(key, str) and (link := worker.link_to_owner(key)) is not None:

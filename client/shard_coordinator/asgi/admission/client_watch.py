@@ -21,14 +21,16 @@ SMALL_BODY_BYTES: Final = 64 * 1024
 
 def has_small_body(scope: Scope) -> bool:
     """Whether the request is known to have a body that can be read in advance, or an empty one."""
-    is_get = scope.get("method", "GET") == "GET"
-    return not is_get and stated_length(scope) is not None and _may_read_ahead(scope)
-
-
-def _may_read_ahead(scope: Scope) -> bool:
-    if scope["type"] != "http" or may_exceed_limit(scope) or b"expect" in dict(scope["headers"]):
+    if scope.get("method", "GET") == "GET" or scope["type"] != "http":
         return False
-    return (stated_length(scope) or 0) <= SMALL_BODY_BYTES
+    length = stated_length(scope)
+    return length is not None and _may_read_ahead(scope, length)
+
+
+def _may_read_ahead(scope: Scope, length: float | None) -> bool:
+    if may_exceed_limit(scope) or b"expect" in dict(scope["headers"]):
+        return False
+    return (length or 0) <= SMALL_BODY_BYTES
 
 
 class ClientWatch:
@@ -62,7 +64,8 @@ class ClientWatch:
 
     async def receive_small_body(self) -> Message:
         """Like `receive`, but join the parts. Hypercorn and Granian send the end separately."""
-        await self.keep_body()
+        if self._reader is None:
+            await self._read_body()
         return await self.receive()
 
     def start(self) -> None:
@@ -79,7 +82,10 @@ class ClientWatch:
         return self.has_left
 
     def _start_reader(self) -> None:
-        if (self._reader is None or self._reader.done()) and _may_read_ahead(self._scope):
+        scope, is_reading = self._scope, self._reader is not None and not self._reader.done()
+        if scope["type"] != "http" or is_reading:
+            return
+        if _may_read_ahead(scope, stated_length(scope)):
             self._changed = changed = asyncio.Event()
             self._reader = asyncio.create_task(self._read_ahead())
             self._reader.add_done_callback(lambda _: changed.set())
