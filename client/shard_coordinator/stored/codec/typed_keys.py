@@ -40,11 +40,28 @@ class TypedKey(Codec):
         self._repeatable: int | None = None  # the hash of the last snapshot known to be so
         self._compared: tuple[int, bytes] | None = None
         """The hash of the snapshot and the digest of the value at the last `check_unchanged`."""
+        self._encoded: tuple[int, bytes | None] | None = None
+        """The same at the last `encode` that gave new bytes, if the type has serializers."""
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
         bare = self._typed.encode(value)
+        if self._typed.has_serializers:
+            self._review_repeatable(value, bare)
         return self._last[1] if bare == self._last[0] else self._new_snapshot(value, bare)
+
+    def _review_repeatable(self, value: Any, bare: bytes) -> None:
+        """Forget that a snapshot was repeatable, unless a change of the value explains new bytes.
+
+        A serializer that adds the time repeats its output only for a while. If each new output
+        counted as a change, an unused key would be written for ever, and never leave memory.
+        """
+        before = self._encoded
+        if before is None or before[0] != hash(bare):
+            digest = digest_of(value, len(bare))
+            self._encoded = (hash(bare), digest)
+            if before is None or digest in (None, before[1]):
+                self._repeatable = None
 
     def _new_snapshot(self, value: Any, bare: bytes) -> bytes:  # noqa: ARG002 - for the subclass
         return bare

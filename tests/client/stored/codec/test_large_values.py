@@ -410,6 +410,26 @@ def test_a_serializer_with_other_bytes_each_time_causes_no_second_write():
     assert codec.is_same_value(codec.encode(value), snapshot)
 
 
+@pytest.mark.parametrize("unknown", [{}, {"later": 1}])
+@pytest.mark.parametrize("is_changed", [False, True])
+def test_a_serializer_that_adds_the_time_causes_no_write_as_time_passes(unknown, is_changed):
+    now_s = 0
+    signed = Annotated[
+        str,
+        pydantic.PlainSerializer(lambda text: f"{now_s}:{text}"),
+        pydantic.AfterValidator(lambda text: text.partition(":")[2]),
+    ]
+    kind = pydantic.create_model("Signed", __base__=Table, text=(signed, ""))
+    key = Key(kind, table() | {"text": "0:a"} | unknown)
+    key.value.count += is_changed
+    key.use()
+    saved = key.saved
+    for _ in range(3):
+        now_s += 1
+        key.use()
+    assert key.saved == saved
+
+
 @dataclasses.dataclass
 class Tree:
     children: list["Tree"]
