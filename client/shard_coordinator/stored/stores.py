@@ -244,12 +244,12 @@ class Stored(Generic[T]):
                 use: KeyUse[Entry] = KeyUse(is_own=False, may_confirm=False, saves_at_end=True)
                 async with (
                     self.borrow(shard, name, allow_unreadable=allow_unreadable, use=use) as value,
-                    saving_at_end(cache, value),
+                    saving_at_end(cache, value, self._will_response_wait),
                 ):
                     self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
                         yield value
-                if (keys := request_keys.get()) is not None:
+                if (keys := request_keys.get()) is not None and not use.is_left_to_response:
                     keys.discard(value)  # the conflict of a later block does not concern it
             else:
                 async with ForeignValue[T](cache, shard, name) as value:
@@ -258,6 +258,10 @@ class Stored(Generic[T]):
     def _hold_response_for(self, value: StoredValue[T]) -> None:
         if not self._limits.respond_before_save and (keys := request_keys.get()) is not None:
             keys.add(value)
+
+    def _will_response_wait(self) -> bool:
+        keys = request_keys.get()
+        return keys is not None and not self._limits.respond_before_save and keys.will_save
 
     def borrow(
         self,
@@ -300,7 +304,7 @@ async def use_for_job(stored: Stored[T], shard: Shard) -> AsyncIterator[StoredVa
     use: KeyUse[Entry] = KeyUse(may_confirm=False, saves_at_end=True)
     async with stored.borrow(shard, shard.key, use=use) as value:
         yield value
-        await calls.save_for_job(cache, use)
+        await calls.save_without_timeout(cache, use)
 
 
 def limits_of(stored: Stored[Any]) -> Limits:

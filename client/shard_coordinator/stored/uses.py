@@ -43,6 +43,7 @@ class KeyUse(Generic[E]):
     known_error: type | None = None  # of the entry's error, if user code has got that
     is_responding: bool = False  # its response waits for a save, so it can repair no value
     saves_at_end: bool = False  # so it learns of a conflict without being interrupted
+    is_left_to_response: bool = False  # it has ended before that save, for which its request waits
     calls_awaited: int = 0  # of `save`, `delete` and `reload`
     is_interrupted: bool = False  # its changes can no longer be saved, so it must end in an error
     is_cancelled: bool = False  # its task was cancelled for that reason

@@ -10,7 +10,9 @@ import pytest
 
 from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, SqlStore, shard_for
 from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.deadlines import TIMED_OUT
 from shard_coordinator.stored.request_keys import RequestKeys
+from shard_coordinator.stored.uses import KeyUse
 from tests.client.handles import running_shard
 
 
@@ -287,11 +289,63 @@ async def test_a_later_conflict_does_not_fail_a_request_whose_block_is_saved(use
         await keys.save(is_success=True)
 
 
-async def test_a_user_with_the_keys_hash_uses_it_like_all_others(user):
+def name_with_hash_of(key):
     names = (f"user{number}" for number in itertools.count())
-    name = next(one for one in names if shard_for(one, 256) == shard_for("order", 256))
+    return next(one for one in names if shard_for(one, 256) == shard_for(key, 256))
+
+
+async def test_an_assignment_after_a_conflict_raises_what_the_blocks_end_would(user):
+    ann, bob = await user("ann"), await user("bob")
+    await ann.add("order")
+    with (keys := RequestKeys(None, is_write=True)):
+        with pytest.raises(FencedOut):  # noqa: PT012
+            async with ann.use("order") as counter:
+                await bob.add("order")
+                await ann.add("order", 0)
+                counter.value += 1
+        assert await ann.add("order") == 3
+        await keys.save(is_success=True)
+
+
+@pytest.mark.parametrize("is_write", [False, True])
+async def test_a_slow_save_does_not_split_a_transfer_within_a_shard(
+    tmp_path, monkeypatch, is_write
+):
+    async def hold(_backend, _writes, result):
+        is_written.set()
+        await may_confirm.wait()
+        return result
+
+    async def credit():
+        async with store.use(state["shard"], payee) as account:
+            account.value += 1
+
+    store, payee = SqlStore(tmp_path / "db", default=0, timeout_s=120), name_with_hash_of("ann")
+    ann, is_written, may_confirm = User(store, "ann"), asyncio.Event(), asyncio.Event()
+    after_next_write(monkeypatch, hold)
+    use = KeyUse(may_confirm=not is_write)
+    async with (
+        store.open(ann.shard, shard_count=256),
+        store.borrow(ann.shard, "ann", use=use) as own,
+    ):
+        with own.for_request(state := {}), (keys := RequestKeys(own, is_write=is_write)):
+            waiting = asyncio.create_task(credit())
+            try:
+                await is_written.wait()
+                for waiter in next(iter(own._cache.saver._await_write.values())):
+                    waiter.set_result(TIMED_OUT)
+                if is_write:
+                    await waiting
+                    waiting = asyncio.ensure_future(keys.save(is_success=True))
+                assert not (await asyncio.wait([waiting], timeout=0.05))[0]
+            finally:
+                may_confirm.set()
+            await waiting
+
+
+async def test_a_user_with_the_keys_hash_uses_it_like_all_others(user):
     ann = await user("ann")
-    unlucky = await user(name, ann.store)
+    unlucky = await user(name_with_hash_of("order"), ann.store)
     assert [await one.add("order") for one in (ann, unlucky, ann, unlucky)] == [1, 2, 3, 4]
 
 
