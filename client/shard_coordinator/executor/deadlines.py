@@ -44,6 +44,7 @@ class Deadlines(NamedTuple):
     """When each step of a stop is due."""
 
     ask_at: float  # a task that stops itself is asked, even beside other work
+    limit_at: float  # the shard admits only the blocks that its running work may need
     close_at: float  # the shard admits no more work
     interrupt_at: float  # the work that began at `work_began_at` is cancelled
     save_at: float  # all work is, and every connection, because the lease is ending
@@ -86,7 +87,8 @@ def stop_deadlines(
     repeat_at = min(cancellation_lost_at + limits.repeat_s, last_at)
     return Deadlines(
         ask_at=min(finish_at - _RETURN_S, limits.exit_began_at),
-        close_at=min(finish_at, limits.exit_began_at + min(exit_work_s, limits.finish_s) / 2),
+        limit_at=limits.exit_began_at + min(exit_work_s, limits.finish_s) / 2,
+        close_at=min(finish_at, limits.exit_began_at + exit_work_s / 2),
         interrupt_at=min(
             max(finish_at, late_work_ends_at), limits.exit_began_at + exit_work_s, save_at
         ),

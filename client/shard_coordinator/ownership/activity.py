@@ -30,6 +30,7 @@ _REQUEST_CHECK_S: Final = 0.1
 _REFUSALS_MAX: Final = 10  # in a row; correct code may try a few blocks after one was refused
 
 _open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
+_outermost_block: Final = contextvars.ContextVar["weakref.ref[Block] | None"]("outer", default=None)
 request_blocks: Final = contextvars.ContextVar["RequestBlocks | None"]("blocks", default=None)
 """A request sets this to follow its blocks, and those of its tasks and threads."""
 
@@ -188,11 +189,12 @@ class Activity:
     - Open: it admits requests.
     - Paused, from `pause_until` until that time: new requests wait, so that a stop finds a moment
       without work. It then opens again, unless the stop has closed it.
+    - Limited, late in an exit: new requests wait, but running work may still begin blocks.
     - Stopping: it admits no requests. `close` and `close_if_no_work` last until `reopen`, and
       `close_if_idle` until its time is over. `finished_at` is final once it has passed.
 
-    Stopping takes precedence over a pause, and `is_closed` covers both. Requests that have begun
-    continue in every state. `is_wanted` is independent: it only tells them that a stop is waiting.
+    Stopping takes precedence over a pause, and `is_closed` covers all but the first state. Requests
+    that have begun always continue. `is_wanted` only tells them that a stop is waiting.
     """
 
     __slots__ = (
@@ -202,6 +204,7 @@ class Activity:
         "_refusals",
         "_requests",
         "_saves",
+        "_state_changed_at",
         "_used_at",
         "block_done_at",
         "blocks_done",
@@ -215,6 +218,7 @@ class Activity:
         "has_only_threads",
         "holds_messages",
         "is_kept",
+        "is_limited",
         "is_wanted",
         "last_worker",
         "on_begin",
@@ -229,11 +233,14 @@ class Activity:
         self.clock: Final = clock
         self._requests: Final[dict[object, float]] = {}  # when each began
         self._used_at = clock()
+        self._state_changed_at = -math.inf
         self._closed_until: float | None = None
         self._paused_until: float | None = None
         self._on_change: Final[dict[Callable[[], object], None]] = {}
         self.has_only_refused: bool | None = None
         """Whether every request so far ended in a client error. None before the first."""
+        self.is_limited = False
+        """Whether an exit has no time left for work that is independent of the running work."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
         self.holds_messages = False
@@ -302,9 +309,9 @@ class Activity:
                 use.is_held = True
 
     def blocks_with_state(self) -> set["Block"]:
-        """Return the open blocks of `Stored.use`, and those around them or inside them."""
+        """Return requests' open blocks of `Stored.use`, and those around them or inside them."""
         blocks = {use for use in self.requests() if isinstance(use, Block)}
-        uses = {block for block in blocks if block.what == STATE_USE}
+        uses = {block for block in blocks if block.what == STATE_USE and not block.may_last}
         inner = {block for block in blocks if not uses.isdisjoint(block.enclosing)}
         return blocks & uses.union(inner, *(use.enclosing for use in uses))
 
@@ -328,6 +335,12 @@ class Activity:
         del self._requests[request]
         if self._on_change:
             self.notify()
+
+    def end_save(self, save: object) -> None:
+        """Like `end`, for a save that was registered with `begin`. See `note_state_change`."""
+        self.note_state_change()
+        del self._requests[save]
+        self.notify()
 
     def count_block(self, error: BaseException | None) -> None:
         """Record how an `in_use` block has ended. A cancelled one proves nothing."""
@@ -417,15 +430,23 @@ class Activity:
         if self.is_wanted:  # its stop gets an earlier turn
             self.notify()
 
+    def note_state_change(self) -> None:
+        """Record a change of a stored value, which is a use except for the idle timeout.
+
+        A task that changes the value may go on, so the shard should not end early. But it may go on
+        for ever, as a game's clock does after the last player has left.
+        """
+        self._state_changed_at = self.clock()
+
     @property
     def used_at(self) -> float:
         """When the shard was last used or started; infinite during a request."""
-        return math.inf if self._requests else self._used_at
+        return math.inf if self._requests else max(self._used_at, self._state_changed_at)
 
     @property
     def changed_at(self) -> float:
         """When a request last began or ended, or the shard was touched or started."""
-        return max([self._used_at, *self._requests.copy().values()])
+        return max([self._used_at, self._state_changed_at, *self._requests.copy().values()])
 
     def work_changes_in_s(self) -> float:
         """Return when `work` may change without a call of the functions that watch."""
@@ -463,12 +484,18 @@ class Activity:
     @property
     def idle_s(self) -> float:
         """Seconds since the shard was last used or started; 0 during a request."""
+        return min(self.timeout_idle_s, self.clock() - self._state_changed_at)
+
+    @property
+    def timeout_idle_s(self) -> float:
+        """Like `idle_s`, but without the changes of stored values."""
         return 0.0 if self._requests else self.clock() - self._used_at
 
     @property
     def is_closed(self) -> bool:
         """Whether new requests must wait, because the shard is paused or about to stop."""
-        return self.is_stopping or (self._paused_until is not None and self.is_paused)
+        is_paused = self._paused_until is not None and self.is_paused
+        return self.is_stopping or self.is_limited or is_paused
 
     @property
     def is_paused(self) -> bool:
@@ -484,12 +511,16 @@ class Activity:
             return True
         return until is not None and self.clock() < until
 
-    def close_if_idle(self, ttl_s: float, for_s: float) -> bool:
+    def admits(self, block: "Block") -> bool:
+        """Whether a block outside the shard's task may begin."""
+        return not (self.is_stopping or (self.is_limited and block.is_independent))
+
+    def close_if_idle(self, ttl_s: float, for_s: float, *, is_early: bool) -> bool:
         """Close an open shard for `for_s` if it was unused for `ttl_s`. Return whether it was."""
         if self.is_closed:
             return False
         self._closed_until = self.clock() + for_s  # first, so that no request begins unseen
-        is_idle = self.idle_s >= ttl_s
+        is_idle = (self.idle_s if is_early else self.timeout_idle_s) >= ttl_s
         if not is_idle:
             self.reopen()
         return is_idle
@@ -551,8 +582,12 @@ class Block(Use):
         if self.scope is not None or (activity.flushes and activity.scope is None):
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
+        outer = None if (reference := _outermost_block.get()) is None else reference()
+        self._is_outermost: Final = outer is None or not outer._activity.is_open(outer)  # noqa: SLF001 - same class
+        if self._is_outermost:
+            _outermost_block.set(weakref.ref(self))
         run: object = current_run.get()
-        self._may_last: Final = what == STATE_USE and (run is not None or self.scope is not None)
+        self.may_last: Final = what == STATE_USE and (run is not None or self.scope is not None)
         if (
             run is not self.scope
             and isinstance(run, ShardTaskScope)
@@ -569,9 +604,16 @@ class Block(Use):
         return any(block.what != STATE_USE and is_open(block) for block in self.enclosing)
 
     @property
+    def is_independent(self) -> bool:
+        """Whether it is no part of running work. A thread may lack its caller's context."""
+        if self.is_in_thread or not self._is_outermost:
+            return False
+        return all(isinstance(use, Block) for use in self._activity.requests())
+
+    @property
     def changes_in_s(self) -> float:
         """When it stops counting as work."""
-        if self._may_last:
+        if self.may_last:
             return _STATE_USE_S - self._activity.age_s(self)
         return math.inf
 
@@ -588,7 +630,7 @@ class Block(Use):
     @property
     def ends_with_stop(self) -> bool:
         """Whether it spans a generator's `yield`, or is a task's long use of stored state."""
-        if self._may_last and not self.is_held:
+        if self.may_last and not self.is_held:
             return self._activity.age_s(self) >= _STATE_USE_S
         return self.is_held
 

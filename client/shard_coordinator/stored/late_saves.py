@@ -77,7 +77,7 @@ class LateSaves(Use):
         """Let the stop begin, which goes on retrying."""
         if self._is_counted:
             self._is_counted = False
-            self._activity.end(self)
+            self._activity.end_save(self)
 
 
 class SlowWrites:

@@ -78,7 +78,7 @@ class Memory:
 
     def _record_change(self, entry: Entry) -> None:
         self.touch(entry)
-        entry.run.shard.touch()  # whatever has changed the value may go on
+        entry.run.shard.activity.note_state_change()
 
     def was_used_since(self, entry: Entry, since: float) -> bool:
         """Whether an entry in memory has had a use, a block or a change since that time."""

@@ -141,6 +141,19 @@ async def test_a_key_that_was_never_found_ends_only_if_the_program_says_nothing(
         assert [await service.get(key) for key in ("old", "new")] == [404, status]
 
 
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [
+        ({"min_idle_s": 0.5}, 404),
+        ({"min_idle_s": 0.5, "idle_timeout_s": 600}, 404),
+        ({"min_idle_s": 120}, 503),
+    ],
+)
+async def test_min_idle_s_lets_a_key_that_was_never_found_leave_a_full_namespace(options, status):
+    async with serving(not_found, {"max_shards": 1}, state=in_memory, **options) as service:
+        assert [await service.get(key) for key in ("old", "new")] == [404, status]
+
+
 async def test_a_key_that_restarts_after_a_lost_lease_may_have_been_found():
     async with serving(state=in_memory, max_shards=1) as service:
         await service.get("old")
@@ -204,6 +217,25 @@ async def test_a_key_that_a_task_keeps_changing_is_in_use():
     async with serving(handle, state=counters.store, max_shards=1, idle_timeout_s=600) as service:
         assert [await service.get(key) for key in ("busy", "new")] == [200, 200]
         assert counters.rows == {"busy": 20}
+
+
+@pytest.mark.parametrize("tick_s", [0.1, 2])
+async def test_a_task_that_never_stops_changing_a_key_does_not_prevent_its_timeout(tick_s):
+    counters, states = Counters(), []
+
+    def handle(state):
+        states.append(state)
+        return 200
+
+    async with serving(handle, state=counters.store, idle_timeout_s=8) as service:
+        await service.get("room")
+        ticks, ends_at = 0, service.cluster.now() + 12
+        while states[0]["shard"].may_act():
+            assert service.cluster.now() < ends_at
+            count(states[0])
+            ticks += 1
+            await asyncio.sleep(tick_s)
+        await service.cluster.until(lambda: counters.rows == {"room": ticks})
 
 
 async def test_a_new_key_does_not_wait_until_all_others_are_saved():

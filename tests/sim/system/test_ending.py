@@ -39,5 +39,5 @@ def test_deleting_a_shard_before_its_stop_is_detected(monkeypatch):
 
 def test_a_shard_that_never_times_out_is_detected(monkeypatch):
     # Executors now never end an idle shard.
-    monkeypatch.setattr(Activity, "close_if_idle", lambda *_: False)
+    monkeypatch.setattr(Activity, "close_if_idle", lambda *_, **__: False)
     assert "remaining shards" in run_seed(seed=0, only=NO_FAULTS).violation

@@ -6,8 +6,9 @@ ready. So it stays until nobody asks for it and another needs its place. Other c
 count, because a key with only 401s may be counting failed logins. A key without any response also
 makes room: its request may have given up while it waited for a place.
 
-This is only for a program that has not said when its keys may end, by an idle timeout or
-`min_idle_s`. A key that has called `in_use()` has worked, whatever it responds.
+An idle timeout says how long a key must last, so it turns this off. `min_idle_s` allows it again
+after that time, because nothing else makes room at the namespace's own limit. A key that has
+called `in_use()` has worked, whatever it responds.
 
 A key that has moved or restarted may have worked before, and its generator may have started work
 that we cannot see. So with a generator, a key ends only in its first run.
@@ -85,26 +86,27 @@ class UnknownKeys:
         """End the least recently used keys that were never found. Runs until cancelled."""
         while True:
             await asyncio.sleep(_REVIEW_S)
-            self._is_enabled = retirements.ttl_s is None  # the policy can change
+            self._is_enabled = retirements.ttl_s is None or retirements.may_give_up_places
             if not self._is_enabled:
                 continue
+            idle_s = max(NOT_FOUND_S, retirements.min_idle_s)
             total, ratio = len(self._not_found), _ENDED_RATIO if needs_room() else 0.0
             oldest = _first_idle(self._not_found, max(total * ratio, total - NOT_FOUND_MAX))
             unasked = filterfalse(self._not_found.__contains__, self._scopes)
             oldest += _first_idle(unasked, (len(self._scopes) - total) * ratio)
-            while shards := self._unused(oldest):
+            while shards := self._unused(oldest, idle_s):
                 only_new = self._has_generator
-                for shard in await retirements.end_unused(shards, NOT_FOUND_S, only_new=only_new):
+                for shard in await retirements.end_unused(shards, idle_s, only_new=only_new):
                     self.forget(shard)
                 await asyncio.sleep(_BATCH_S)
 
-    def _unused(self, shards: list[Shard]) -> list[Shard]:
+    def _unused(self, shards: list[Shard], idle_s: float) -> list[Shard]:
         unused: list[Shard] = []
         for shard in filter(self._scopes.__contains__, shards):
             may_work = shard.activity.has_had_block or self._scopes[shard].has_background_tasks
             if may_work or shard.activity.is_kept():
                 self.forget(shard)
-            elif shard.activity.idle_s >= NOT_FOUND_S and not shard.activity.is_closed:
+            elif shard.activity.idle_s >= idle_s and not shard.activity.is_closed:
                 unused.append(shard)
                 if len(unused) == KEYS_MAX:
                     break

@@ -58,9 +58,14 @@ class Always:
         """Describe why the shards do not follow the list, or return nothing."""
         return "" if self._followed is None else self._followed.problems.text()
 
-    async def follow(self, router: Router, local_shards: Callable[[], Iterable[Shard]]) -> None:
+    async def follow(
+        self,
+        router: Router,
+        local_shards: Callable[[], Iterable[Shard]],
+        own_name: Callable[[], str],
+    ) -> None:
         """Create the listed shards, and end the removed ones."""
-        self._followed = PartialList(self._source, router, local_shards)
+        self._followed = PartialList(self._source, router, local_shards, own_name)
         await self._followed.run()
 
 

@@ -298,7 +298,7 @@ class Worker:
 
         if always.is_used:
             self._always = always
-            self._spawn(always.follow(self.router, self.shards.running))
+            self._spawn(always.follow(self.router, self.shards.running, lambda: self.name))
         if shard_count is not None:
             self._spawn(start_all(shard_count, self.router, needs_all))
 

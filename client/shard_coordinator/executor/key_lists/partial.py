@@ -33,10 +33,15 @@ class PartialList(follower.KeyFollower):
     """Ends only the shards that it has named before."""
 
     def __init__(
-        self, source: KeySource, router: Router, local_shards: Callable[[], Iterable[Shard]]
+        self,
+        source: KeySource,
+        router: Router,
+        local_shards: Callable[[], Iterable[Shard]],
+        own_name: Callable[[], str],
     ) -> None:
         super().__init__(source, router, follower.READ_EVERY_S)
         self._local_shards: Final = local_shards
+        self._own_name: Final = own_name
         self._removed: dict[str, _Removal] = {}
         self.was_read = False
 
@@ -75,6 +80,8 @@ class PartialList(follower.KeyFollower):
             removal = _Removal(removal.first_epoch, owner.epoch, now)
         if shard is not None:
             return None if shard.activity.was_requested else removal
+        if owner.executor == self._own_name():  # its start may take any time
+            return removal
         return None if now >= removal.epoch_seen_at + _KEPT_S else removal
 
     def _report_creation(self, failures: dict[str, Exception]) -> None:

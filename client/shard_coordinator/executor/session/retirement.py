@@ -63,7 +63,7 @@ class RetirementReporter:
         self._runner: Final = runner
         self._incarnation: Final = incarnation
         self._has_min_idle: Final = min_idle_s is not None
-        self._min_idle_s: Final = max(min_idle_s or 0.0, SHORT_IDLE_S)
+        self.min_idle_s: Final = max(min_idle_s or 0.0, SHORT_IDLE_S)
         self._clock: Final = clock
         self._finished: dict[Shard, float] = {}  # the time of each shard's next report
         # Found by the last sweep and not reported yet, with how long each must have been unused.
@@ -78,6 +78,9 @@ class RetirementReporter:
         # Shards that would have made room, but had changes to save. The save counts as a use, so
         # they go first once they are idle again. Otherwise all others would be saved before them.
         self._saved_first: dict[Shard, None] = {}
+        # When a timeout last began to save each shard. It does so once after each use, because a
+        # background task may always have new changes. If that save fails, it keeps the shard.
+        self._flushed_at: dict[Shard, float] = {}
         self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf
 
@@ -112,13 +115,17 @@ class RetirementReporter:
 
         If room is short, `min_idle_s` is long enough, except for a shard that was refused.
         """
-        now = self._clock()
-        least_s = min(ttl_s, self._min_idle_s) if is_room_short else ttl_s
+        now, least_s = self._clock(), self.min_idle_s if is_room_short else math.inf
         uses = [
             (shard, used_at)
             for shard in self._runner.started()
-            if now - (used_at := shard.activity.used_at) >= least_s
-            and (now - used_at >= ttl_s or shard not in self._refused)
+            if (
+                (
+                    now - (used_at := shard.activity.used_at) >= least_s
+                    and shard not in self._refused
+                )
+                or shard.activity.timeout_idle_s >= ttl_s
+            )
             and not shard.activity.is_kept()
         ]
         return sorted(uses, key=itemgetter(1))
@@ -126,7 +133,7 @@ class RetirementReporter:
     def may_end_early(self, shard: Shard) -> bool:
         """Whether the shard is idle and open, and neither a list nor the coordinator keeps it."""
         activity = shard.activity
-        is_idle = activity.idle_s >= self._min_idle_s and shard.may_act()
+        is_idle = activity.idle_s >= self.min_idle_s and shard.may_act()
         return is_idle and not (shard in self._refused or activity.is_closed or activity.is_kept())
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
@@ -141,7 +148,7 @@ class RetirementReporter:
             if _save_changes(shard):
                 self._saved_first[shard] = None
             else:
-                batch[shard] = self._min_idle_s
+                batch[shard] = self.min_idle_s
         kept = await self._end_idle(batch, is_early=True)
         self._refused.update(kept or ())
         return bool(kept)
@@ -209,13 +216,14 @@ class RetirementReporter:
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
         self._refused = set(filter(self._runner.holds, self._refused))
+        self._flushed_at = {s: at for s, at in self._flushed_at.items() if self._runner.holds(s)}
         excess = 0 if keep is None else len(self._runner.granted()) - keep
         idle = self.idle_shards(ttl_s, is_room_short=excess > 0)
         now = self._clock()
         self._idle = {
-            shard: min(ttl_s, now - used_at)
+            shard: ttl_s if is_due else now - used_at
             for place, (shard, used_at) in enumerate(idle)
-            if place < excess or now - used_at >= ttl_s
+            if (is_due := shard.activity.timeout_idle_s >= ttl_s) or place < excess
         }
         self._early = {shard for shard, idle_s in self._idle.items() if idle_s < ttl_s}
 
@@ -226,10 +234,20 @@ class RetirementReporter:
             is_early = candidates[0] in self._early  # a report has shards of only one kind
             candidates = [shard for shard in candidates if (shard in self._early) == is_early]
             idle_s = {shard: self._idle.pop(shard) for shard in candidates}
-            saved = {shard: s for shard, s in idle_s.items() if not _save_changes(shard)}
+            must_save = _save_changes if is_early else self._save_once
+            saved = {shard: s for shard, s in idle_s.items() if not must_save(shard)}
             if (kept := await self._end_idle(saved, is_early=is_early)) is None:
                 self._idle.clear()
             self._refused.update(kept or ())
+
+    def _save_once(self, shard: Shard) -> bool:
+        """Like `_save_changes`, unless a timeout has done that since the shard's last use."""
+        now = self._clock()
+        if now - self._flushed_at.get(shard, -math.inf) <= shard.activity.timeout_idle_s:
+            return False
+        if has_changes := _save_changes(shard):
+            self._flushed_at[shard] = now
+        return has_changes
 
     async def _end_idle(
         self, idle_s: Mapping[Shard, float], *, is_early: bool = False, only_new: bool = False
@@ -238,7 +256,8 @@ class RetirementReporter:
         batch = [
             shard
             for shard, least_s in idle_s.items()
-            if shard.may_act() and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S)
+            if shard.may_act()
+            and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S, is_early=is_early)
         ]
         kept = await self._send(batch, is_idle=True, is_early=is_early, only_new=only_new)
         for shard in batch:

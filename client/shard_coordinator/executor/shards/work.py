@@ -20,6 +20,8 @@ therefore save once before the stop begins. If that fails, the changes are work,
 The short default limit exists for blocks that only the stop code ends. A cancellation inside
 `Stored.use` would leave half of a change, which the store would save. So that limit *spares* such a
 block, and those around it or inside it. The stop code begins, and the closing store waits for it.
+The shard's own background tasks are not spared: they may never leave the block, and the stop code
+may wait for them.
 """
 
 import enum
@@ -262,6 +264,8 @@ class WorkWait:
 
     def _review_work(self, work: Mapping[object, float], now: float, *, has_turn: bool) -> Step:
         self._report_if_long(now)
+        if now >= self._deadlines().limit_at:
+            self._activity.is_limited = True
         if now >= self._close_at(work):
             if now >= self._unhealthy_close_at(work):
                 # After a repair, the closed shard would otherwise wait minutes for its requests.
@@ -329,6 +333,7 @@ class WorkWait:
         times = [
             self._hold.next_update_at(now),
             self._ask_at(),
+            self._deadlines().limit_at,
             self._close_at(work),
             self._paused_until,
             self._pause_again_at,

@@ -17,6 +17,10 @@ class Fleet:
     def __init__(self, cluster, router):
         self.cluster, self.router = cluster, router
         self.keys, self.finished, self.executors = ["room", "other"], [], []
+        self.start_s = 0
+
+    async def start(self, _shard):
+        await asyncio.sleep(self.start_s)
 
     async def read(self):
         return self.keys
@@ -42,9 +46,10 @@ async def after_the_removal():
         cluster = await enter(LocalCluster())
         fleet = Fleet(cluster, await enter(cluster.router()))
         for name in "ab":
-            executor = await enter(cluster.executor(name, on_start=repr, on_stop=fleet.stop))
+            executor = await enter(cluster.executor(name, on_start=fleet.start, on_stop=fleet.stop))
             fleet.executors.append(executor)
-            keys = PartialList(fleet.read, fleet.router, executor._components.runner.started)
+            started = executor._components.runner.started
+            keys = PartialList(fleet.read, fleet.router, started, lambda name=name: name)
             stack.push_async_callback(cancel_tasks, [asyncio.create_task(keys.run())])
         await cluster.until(lambda: "room" in cluster.owners())
         await asyncio.sleep(5)
@@ -64,12 +69,14 @@ async def test_a_key_that_requests_start_again_ends_only_once(then):
         assert "room" in fleet.cluster.owners()
 
 
-async def test_a_key_that_moves_before_its_end_still_ends():
+@pytest.mark.parametrize("start_s", [0, 25])
+async def test_a_key_that_moves_before_its_end_still_ends(start_s):
     async with after_the_removal() as fleet:
+        fleet.start_s = start_s
         await fleet.request()
         await asyncio.sleep(3)
         assert fleet.finished == []
         await fleet.move()
-        await asyncio.sleep(20)
+        await asyncio.sleep(start_s + 20)
         assert fleet.finished == ["room"]
         assert "room" not in fleet.cluster.owners()

@@ -207,6 +207,36 @@ async def test_an_exit_admits_blocks_for_half_of_its_wait(begins_s, is_admitted)
         assert stop_s < (7.5 if is_admitted else 5.5)
 
 
+async def nested_block(shard):
+    with shard.in_use():
+        await asyncio.sleep(0.1)
+
+
+@pytest.mark.parametrize("call", [nested_block, lambda shard: asyncio.gather(nested_block(shard))])
+async def test_running_work_begins_blocks_for_the_whole_wait_of_an_exit(call):
+    async def request(shard):
+        with shard.in_use():
+            await asyncio.sleep(4.5)
+            await call(shard)
+
+    async with serving() as service:
+        await asyncio.gather(request(service.executor.owned("0")), service.stop("exit"))
+        assert service.log == ["loaded", "saved"]
+
+
+async def test_a_background_task_begins_no_block_late_in_an_exit():
+    async def background(shard):
+        await shard.wanted_elsewhere()
+        await asyncio.sleep(4.5)
+        with shard.in_use():
+            await forever()
+
+    async with serving(background) as service:
+        _, stop_s = await asyncio.gather(service.request(3600), service.stop("exit"))
+        assert stop_s < 5.5
+        assert service.log == ["loaded", "interrupted", "saved"]
+
+
 class Bank:
     """A generator that opens a store, whose transfers change a value in two steps."""
 
@@ -284,3 +314,24 @@ async def test_a_block_that_outlasts_its_use_of_a_store_ends_before_the_next_own
 async def test_the_users_own_limit_also_applies_to_a_use_of_a_store():
     error, row = await stop_during(Bank.transfer, "drain", finish_timeout_s=5)
     assert (type(error), row) == (LeaseLost, ["debit"])
+
+
+async def test_a_background_task_that_stays_in_a_use_of_a_store_does_not_delay_the_save():
+    class Poller(Bank):
+        async def _run(self, shard):
+            async with self.accounts.open(shard), asyncio.TaskGroup() as tasks:
+                tasks.create_task(self._poll(shard))
+                yield
+
+        async def _poll(self, shard):
+            async with self.accounts.use(shard):
+                while True:
+                    with shard.in_use():
+                        await asyncio.sleep(60)
+
+    async with LocalCluster(shard_count=1) as cluster:
+        async with Poller(cluster).executor as a:
+            await cluster.until(a.running)
+            await asyncio.sleep(3)
+            began_at = cluster.now()
+        assert cluster.now() < began_at + 6
