@@ -221,7 +221,7 @@ async def test_a_key_that_a_task_keeps_changing_is_in_use():
 
 @pytest.mark.parametrize("tick_s", [0.1, 2])
 async def test_a_task_that_never_stops_changing_a_key_does_not_prevent_its_timeout(tick_s):
-    counters, states = Counters(), []
+    counters, states = Counters(save_within_s=60), []
 
     def handle(state):
         states.append(state)

@@ -220,7 +220,9 @@ async def test_running_work_begins_blocks_for_the_whole_wait_of_an_exit(call):
             await call(shard)
 
     async with serving() as service:
-        await asyncio.gather(request(service.executor.owned("0")), service.stop("exit"))
+        task = asyncio.create_task(request(service.executor.owned("0")))
+        await service.stop("exit")
+        assert task.exception() is None
         assert service.log == ["loaded", "saved"]
 
 

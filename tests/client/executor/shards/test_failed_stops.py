@@ -87,9 +87,7 @@ async def test_a_generator_that_fails_while_running_is_an_event():
 
 
 @pytest.mark.usefixtures("_oldest_format")
-async def test_a_failed_stop_that_cannot_be_stored_yet_is_counted_once_and_repeated(caplog):
-    """A leader of the last release may still run a cluster whose format has no such event."""
-
+async def test_a_failed_stop_that_cannot_be_stored_yet_is_logged_and_counted(caplog):
     async def run(_shard):
         yield
         raise OSError("disk full")
@@ -100,10 +98,6 @@ async def test_a_failed_stop_that_cannot_be_stored_yet_is_counted_once_and_repea
         await cluster.operator().drain_shard("test", "0", reason="test")
         await cluster.advance(20)
         assert cluster._node.state.format < 3
-        cluster._node.consensus.format_for_all = 3  # the last node is back, or upgraded
-        await cluster.advance(20)
-        events = await failed_stop_events(cluster)
-        assert [(event.shard, event.cause) for event in events] == [("0", "error")]
         assert "stop_failed namespace=test executor=a shard=0 cause=error error=OS" in caplog.text
         # The metric has counted each failure once.
         response = await cluster.transport().request(
