@@ -50,7 +50,8 @@ class KeyUse(Generic[E]):
     request_state: dict[str, Any] | None = None  # ASGI's `scope["state"]`, under the middleware
     has_value: bool = False  # user code has got the shared value through it
     has_blocks: bool = False  # of `transaction`
-    is_copy_changed: Callable[[], bool] | None = None  # examines the copy of its last block
+    is_copy_changed: Callable[[Any], bool] | None = None  # `DeadCopy.is_changed` of its last block
+    is_block_left: Callable[[], bool] | None = None  # set during a thread's block; see `watch_call`
 
     @property
     def has_only_blocks(self) -> bool:

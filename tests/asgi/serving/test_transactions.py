@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import json
 import sqlite3
+import threading
 from typing import Annotated
 
 import litestar
@@ -287,6 +288,50 @@ async def test_a_def_dependency_commits_and_is_warned_of(workers, serve, caplog,
     await serve(app)
     await asyncio.gather(*(workers.post_json("/k", via="a") for _ in range(10)))
     assert (serve.saved(), "transaction_spans_calls" in caplog.text) == ({"count": 10}, True)
+
+
+async def test_a_def_dependency_that_outlasts_the_response_fails_it(workers, serve):
+    def atomic(request: Request):
+        with request.state.stored.transaction() as counter:
+            yield counter
+
+    app = FastAPI()
+
+    @app.post("/k")
+    async def handler(counter: Annotated[dict, Depends(atomic)]):
+        counter["count"] += 1
+
+    @app.put("/k")
+    async def count(request: Request):
+        async with request.state.stored.transaction() as counter:
+            return counter["count"]
+
+    await serve(app)
+    async with workers.http.post(workers.url("/k", via="a")) as response:
+        assert response.status == 500
+    async with workers.http.put(workers.url("/k", via="a")) as response:
+        assert await response.json() == 0
+
+
+async def test_a_thread_can_be_in_a_block_while_its_request_responds(workers, serve):
+    app, has_begun, has_responded, tasks = FastAPI(), threading.Event(), threading.Event(), []
+
+    def add_late(stored):
+        with stored.transaction() as counter:
+            counter["count"] += 1
+            has_begun.set()
+            has_responded.wait(60)
+
+    @app.post("/k")
+    async def handler(request: Request):
+        tasks.append(asyncio.create_task(asyncio.to_thread(add_late, request.state.stored)))
+        await until(has_begun.is_set, within_s=60)
+
+    await serve(app)
+    async with workers.http.post(workers.url("/k", via="a")) as response:
+        has_responded.set()
+    await asyncio.gather(*tasks)
+    assert (response.status, serve.saved()) == (200, {"count": 1})
 
 
 async def test_a_websocket_has_blocks_also_in_its_clean_up_at_a_stop(workers, serve):

@@ -15,7 +15,7 @@ from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.transactions.drafts import ConflictError, Draft
-from shard_coordinator.stored.transactions.mistakes import check_copy_soon
+from shard_coordinator.stored.transactions.mistakes import check_copy, check_copy_soon
 from shard_coordinator.stored.uses import KeyUse
 
 _SLOT_FOR_SAVE_S: Final = 1.0  # a block keeps its slot until the key's unsaved change is so old
@@ -121,12 +121,14 @@ class Block:
         self._require_live()
         self._use.require_unassigned(entry.value)
         try:
-            self._use.is_copy_changed = draft.apply(entry.value, self._accept).is_changed
+            dead_copy = draft.apply(entry.value, self._accept)
         except ConflictError as conflict:
             raise Contended(
                 f"the transaction on key {entry.key!r} changed nothing, because it and code outside"
                 f" any transaction have both changed {conflict}; try again, or use one there too"
             ) from None
+        check_copy(self._use)  # only now, because this block may have changed the copy before it
+        self._use.is_copy_changed = dead_copy.is_changed
 
     def _accept(self, value: Any) -> None:
         """Refuse what cannot be saved, or the key would lose the unsaved changes of others too."""

@@ -62,11 +62,13 @@ class DeadCopy(NamedTuple):
     value: Any
     watched: list[tuple[list[Any], Reading]]  # some clones, and their last fields
 
-    def is_changed(self) -> bool:
+    def is_changed(self, shared: Any) -> bool:
         """Whether it was changed afterwards. In a large one, most changes are not found."""
         changed = {id(one) for clones, last in self.watched for one in last.changed_since(clones)}
-        # What the block has taken out of the value is the program's own.
-        return bool(changed) and not changed.isdisjoint(parts_in(self.value))
+        # What the block has taken out of the value is the program's own, and what the program has
+        # put into the shared value since then is saved.
+        changed = changed and changed & parts_in(self.value).keys()
+        return bool(changed and changed - parts_in(shared).keys())
 
 
 class Draft:

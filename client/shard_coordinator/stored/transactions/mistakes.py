@@ -1,7 +1,10 @@
-"""Warns of two mistakes that no exception can report, because they show only after the block."""
+"""Finds the mistakes that a block cannot raise an error for, because they show only later."""
 
 import asyncio
+import contextvars
 import logging
+import weakref
+from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
@@ -17,17 +20,37 @@ _CHANGED_AFTERWARDS: Final = (
     "a transaction's copy was changed after its block, and that is not saved; use another block"
 )
 _SPANS_CALLS: Final = (
-    "a block began and ended in different calls, so `shard_state` was not its copy, and no response"
-    " waits for it; in FastAPI, make the dependency `async`"
+    "a block began and ended in different calls, so `shard_state` was not its copy; in FastAPI,"
+    " make the dependency `async`"
 )
 
 _log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
 
 
+class _CallMark:
+    """Only a context refers to it, so it is freed when no code can run in that context any more."""
+
+
+_call_mark: Final = contextvars.ContextVar[_CallMark]("call_mark")
+
+
+def watch_call() -> Callable[[], bool]:
+    """Return a function that tells whether the running call of a thread has returned.
+
+    FastAPI runs a `def` dependency up to its `yield` in one call, and the rest after the response.
+    That response would confirm changes that can still fail. But a thread that outlives its request
+    may have a block open at the response too, and is right to. The difference is that each call in
+    a thread pool has its own context, so the dependency's is gone while its block is still open.
+    """
+    _call_mark.set(mark := _call_mark.get(_CallMark()))
+    reference = weakref.ref(mark)
+    return lambda: reference() is None
+
+
 def check_copy(use: KeyUse[Entry]) -> None:
     """Warn if the copy of the use's last block has been changed since, and let go of it."""
     is_changed, use.is_copy_changed = use.is_copy_changed, None
-    if is_changed is not None and is_changed():
+    if is_changed is not None and is_changed(use.entry.value):
         _warn("transaction_copy_changed", use.entry.key, _CHANGED_AFTERWARDS)
 
 

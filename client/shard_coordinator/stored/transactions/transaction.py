@@ -67,7 +67,9 @@ class Transaction(Generic[T]):
         self._use.entry.uses.has_threads = True
         block = self._prepare(threading.get_ident())
         try:
-            return self._show(block, self._run(block.begin()))
+            draft = self._run(block.begin())
+            self._use.is_block_left = mistakes.watch_call()
+            return self._show(block, draft)
         except BaseException as error:
             self._end_from_thread(block, error)
             raise
@@ -78,7 +80,7 @@ class Transaction(Generic[T]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        block = self._hide()
+        block, self._use.is_block_left = self._hide(), None
         try:
             if error is None:
                 self._run(block.commit())
@@ -99,7 +101,6 @@ class Transaction(Generic[T]):
         is_nested = any(one.entry is entry and one.opener == opener for one in enclosing)
         if is_nested or self._block is not None:
             raise RuntimeError(f"key {entry.key!r} is already in a transaction; pass its copy on")
-        mistakes.check_copy(use)
         self._work = _NO_WORK if _is_awaited(use, opener) else entry.run.shard.in_use(STATE_USE)
         self._work.__enter__()
         self._block, self._enclosing = Block(self._cache, use, opener), enclosing

@@ -222,6 +222,23 @@ async def test_a_later_change_of_the_copy_is_logged(keys, caplog, monkeypatch, c
     assert ("transaction_copy_changed key='k'" in caplog.text) is is_logged
 
 
+@pytest.mark.parametrize("is_put_back", [False, True])
+async def test_a_change_of_the_copy_in_the_next_block_is_logged_if_it_is_lost(
+    keys, caplog, monkeypatch, is_put_back
+):
+    monkeypatch.setattr(mistakes, "_log_throttle", LogThrottle(0))
+    async with keys.use() as stored:
+        stored.value["order"] = {"is_paid": False}
+        async with stored.transaction() as copy:
+            order = copy["order"]
+        async with stored.transaction() as copy:
+            order["is_paid"] = True
+            if is_put_back:
+                copy["order"] = order
+        assert stored.value["order"] == {"is_paid": is_put_back}
+    assert ("transaction_copy_changed" in caplog.text) is not is_put_back
+
+
 async def test_a_long_use_lets_go_of_its_copy(keys):
     async with keys.use() as stored:
         stored.value["order"] = Order("A")

@@ -220,7 +220,7 @@ def test_edits_of_the_copy_are_hidden_and_then_equal_the_same_edits_in_place(is_
         Editor(-seed, is_typed).edit(direct.value)
         dead_copy = draft.apply(shared.value, accept)
         assert shared.describe() == direct.describe(), seed
-        assert not dead_copy.is_changed(), seed
+        assert not dead_copy.is_changed(shared.value), seed
 
 
 def test_refused_edits_leave_no_trace(is_typed):
