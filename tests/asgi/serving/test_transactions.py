@@ -298,8 +298,9 @@ async def test_a_def_dependency_that_outlasts_the_response_fails_it(workers, ser
     app = FastAPI()
 
     @app.post("/k")
-    async def handler(counter: Annotated[dict, Depends(atomic)]):
+    async def handler(request: Request, counter: Annotated[dict, Depends(atomic)]):
         counter["count"] += 1
+        await until(request.state.stored._use.is_block_left, within_s=60)  # the pool has let go
 
     @app.put("/k")
     async def count(request: Request):
