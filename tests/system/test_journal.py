@@ -31,12 +31,13 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(nodes: NodePr
     database = nodes.journal_dir("n1") / "journal.sqlite"
 
     database.write_bytes(database.read_bytes()[:5000])  # truncate it
-    (error,) = (await nodes.start_and_expect_failure("n1")).splitlines()
+    found, error = (await nodes.start_and_expect_failure("n1")).splitlines()
+    assert f"journal_found node=n1 dir={database.parent.resolve()}" in found
     assert error.startswith(f"shard-coordinator: cannot start: {database}: ")
     assert "move the directory aside and restart" in error
 
     replace_folder(nodes.journal_dir("n1"), with_copy_of=nodes.journal_dir("n2"))
-    (error,) = (await nodes.start_and_expect_failure("n1")).splitlines()
+    _found, error = (await nodes.start_and_expect_failure("n1")).splitlines()
     assert f"{database}: belongs to node 'n2', not 'n1'" in error
 
     # The others serve without n1, and the error's advice works: an emptied n1 catches up.
@@ -47,6 +48,7 @@ async def test_invalid_journal_fails_startup_with_a_one_line_error(nodes: NodePr
     await nodes.start("n1")
     await nodes.wait_until_ready(nodes.names)
     assert 'quarantine_left node=n1 how="caught up"' in nodes.read_log("n1")
+    assert "journal_created node=n1" in nodes.read_log("n1")
     assert await nodes.namespaces_on("n1") == {"kept", "without-n1"}
 
 
