@@ -26,7 +26,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEWEST_FORMAT = 7
+NEWEST_FORMAT = 8
 """The highest format that the last release can read."""
 CURRENT_SERVER = ("-m", "tests.system.compacting")
 """The Python arguments that run the current server, with frequent log compaction."""
