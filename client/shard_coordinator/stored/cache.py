@@ -13,7 +13,7 @@ from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
 from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.charges import Charges
-from shard_coordinator.stored.deadlines import TIMED_OUT
+from shard_coordinator.stored.deadlines import TIMED_OUT, Waiter
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import InferredHealth, ProbedHealth
 from shard_coordinator.stored.late_saves import LateSaves
@@ -99,11 +99,19 @@ class Cache:
         if entry is None or not is_ready or entry.uses.pauses(use):
             entry = await self._wait_for_entry(shard, key)
         if self.saver.refuses(entry, is_read=use.is_read):
-            raise _not_saved(entry) from entry.error
+            raise not_saved(entry.key) from entry.error
         if use.is_changing and not use.may_confirm:
             self.saver.rule_out_unawaited(entry)
         use.task = asyncio.current_task()
         self._attach(use, entry)
+
+    def write_before_read(self, shard: Shard, key: str) -> Waiter | None:
+        """Return a waiter for the key's current write, if a read's response would wait for it."""
+        run, saver = self.shards.get(shard), self.saver
+        entry = None if run is None else run.entries.get(key)
+        if entry is None or entry.pending is None or self.limits.show_unsaved:
+            return None
+        return saver.wait_for_pending(entry) if saver.is_awaited(entry) else None
 
     def _attach(self, use: KeyUse[Entry], entry: Entry) -> None:
         use.entry, use.known_error = entry, None
@@ -246,10 +254,8 @@ class Cache:
             return  # `begin` loads it, waits or refuses
         deadline = self.loop.time() + self.limits.timeout_s
         if entry.pending is not None:
-            written = self.saver.wait_for_pending(entry)
-            self.saver.deadlines.add(written)
-            if await written is TIMED_OUT:
-                raise _not_saved(entry) from entry.error
+            if await self.saver.wait_for_pending(entry) is TIMED_OUT:
+                raise not_saved(entry.key) from entry.error
         elif entry.phase in _READING:
             await self._wait_for_read(entry, deadline)
         if entry.pending is None:
@@ -299,5 +305,6 @@ class Cache:
             self._close_if_unused()
 
 
-def _not_saved(entry: Entry) -> Unavailable:
-    return Unavailable(f"key {entry.key!r} has changes that are not saved")
+def not_saved(key: str) -> Unavailable:
+    """Return the error for a use that cannot begin, because its key's save is overdue."""
+    return Unavailable(f"key {key!r} has changes that are not saved")

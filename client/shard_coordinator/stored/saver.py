@@ -204,16 +204,18 @@ class Saver:
         waiter: Waiter = self._loop.create_future()
         if (waiters := self._last_waiters(entry)) is None:
             waiter.set_result(None)
-        elif self.is_overdue(entry):
-            waiter.set_result(TIMED_OUT)
         else:
             waiters.append(waiter)
         return waiter
 
     def wait_for_pending(self, entry: Entry) -> Waiter:
-        """Wait for the write of the entry's pending snapshot."""
+        """Wait for the write of the entry's pending snapshot, at most for `timeout_s`."""
         waiter: Waiter = self._loop.create_future()
-        self._await_write.setdefault(entry, []).append(waiter)
+        if self.is_overdue(entry):
+            waiter.set_result(TIMED_OUT)
+        else:
+            self._await_write.setdefault(entry, []).append(waiter)
+            self.deadlines.add(waiter)
         return waiter
 
     def rule_out_unawaited(self, entry: Entry) -> None:

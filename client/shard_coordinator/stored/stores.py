@@ -15,13 +15,14 @@ from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.ownership.store_reports import StoreReports
 from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits
-from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.cache import Cache, not_saved
 from shard_coordinator.stored.codec import codecs
 from shard_coordinator.stored.codec.value_options import codec_and_default
 from shard_coordinator.stored.database.shared_tables import TableUser
 from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
 from shard_coordinator.stored.database.urls import find_database
+from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
@@ -230,6 +231,7 @@ class Stored(Generic[T]):
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(cache, run, name, request_key):
+                await self._wait_before_read(shard, name)
                 async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
                     self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
@@ -254,6 +256,15 @@ class Stored(Generic[T]):
             else:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
+
+    async def _wait_before_read(self, shard: Shard, key: str) -> None:
+        keys = request_keys.get()
+        if keys is None or keys.wait_before_read is None or self._limits.respond_before_save:
+            return
+        written = write_before_read(self, shard, key)
+        if written is not None and isinstance(await keys.wait_before_read(written), TimeoutError):
+            keys.refusal = not_saved(key)
+            raise keys.refusal
 
     def _hold_response_for(self, value: StoredValue[T]) -> None:
         if not self._limits.respond_before_save and (keys := request_keys.get()) is not None:
@@ -305,6 +316,12 @@ async def use_for_job(stored: Stored[T], shard: Shard) -> AsyncIterator[StoredVa
     async with stored.borrow(shard, shard.key, use=use) as value:
         yield value
         await calls.save_without_timeout(cache, use)
+
+
+def write_before_read(stored: Stored[Any], shard: Shard, key: str) -> Waiter | None:
+    """See `Cache.write_before_read`."""
+    cache = stored._caches.get(asyncio.get_running_loop())  # noqa: SLF001 - as above
+    return None if cache is None else cache.write_before_read(shard, key)
 
 
 def limits_of(stored: Stored[Any]) -> Limits:

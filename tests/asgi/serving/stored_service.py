@@ -8,6 +8,7 @@ from fastapi.responses import StreamingResponse
 
 from shard_coordinator import Executor, LoadRecorder, Stored
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.base.record import own_record
 from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.asgi.serving.local_shards import LocalShards
@@ -77,9 +78,12 @@ class Service:
             app.middleware("http")(pass_on)
         return await self.call_app(app, method, key, **fields)
 
-    async def call_app(self, app, method="POST", key="k", **fields):
+    async def call_app(self, app, method="POST", key="k", leaves_after_s=None, **fields):
         reply, began_at, unread = Reply(), self.cluster.now(), asyncio.Queue()
         unread.put_nowait({"type": "http.request"})
+        if leaves_after_s is not None:
+            disconnect = {"type": "http.disconnect"}
+            asyncio.get_running_loop().call_later(leaves_after_s, unread.put_nowait, disconnect)
 
         async def send(message):
             reply.saved.append(self.database.counts())
@@ -94,12 +98,13 @@ class Service:
         scope |= fields
         record = own_record(scope)
         record.stored_key, record.slot_request = key, SlotRequest(lease_now_s(), None)
-        shard = self.executor.owned("0")
-        assert await self.shards.admit(shard, scope)
+        shard, client = self.executor.owned("0"), ClientWatch(scope, unread.get)
+        assert await self.shards.admit(shard, scope, client)
         try:
-            await self.shards.serve(shard, app, scope, unread.get, send)
+            await self.shards.serve(shard, app, scope, client.receive, send)
         except Exception as error:  # noqa: BLE001 - as a server does
             reply.error = error
+        client.close()
         return reply
 
 

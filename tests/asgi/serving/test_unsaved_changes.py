@@ -8,6 +8,7 @@ import pytest
 from fastapi import Request, Response
 
 from shard_coordinator import FencedOut, Stored
+from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.stored.entries import OpenShard
 from tests.asgi.serving.stored_service import WRITE_S, add, answering, read, service_of, streaming
@@ -26,6 +27,7 @@ async def after(delay_s, call):
 
 def showing(status):
     async def handler(request: Request):
+        await asyncio.sleep(WRITE_S)
         return Response(str(request.state.shard_state["count"]), status)
 
     return handler
@@ -46,7 +48,7 @@ def showing(status):
 )
 async def test_a_response_waits_for_an_awaited_save(service, method, status, waits, layers):
     other = service.call(showing(status), method, layers=layers)
-    _, reply = await asyncio.gather(service.call(add), after(WRITE_S / 2, other))
+    _, reply = await asyncio.gather(after(WRITE_S * 0.75, service.call(add)), other)
     assert (reply.status, reply.saved[0]) == (status, {"k": 1} if waits else {})
     assert service.database.writes == [["k"]]
 
@@ -74,7 +76,7 @@ async def test_a_read_waits_once_and_never_for_its_own_change(service, handler):
 
 @pytest.mark.parametrize("has_generator", [False, True])
 @pytest.mark.parametrize("is_edited", [False, True])
-@pytest.mark.parametrize("read_s", [0, 1])
+@pytest.mark.parametrize("read_s", [0.1, 1])
 async def test_a_read_waits_for_the_keys_of_its_blocks(has_generator, is_edited, read_s):
     async def use_cart(request: Request):
         async with service.store.use(request.state.shard, "k/cart") as cart:
@@ -84,7 +86,7 @@ async def test_a_read_waits_for_the_keys_of_its_blocks(has_generator, is_edited,
     async with service_of(has_generator=has_generator) as service:
         await service.call(use_cart, "GET")
         service.database.is_down = True
-        replies = asyncio.gather(service.call(use_cart), after(0.1, service.call(use_cart, "GET")))
+        replies = asyncio.gather(after(0.05, service.call(use_cart)), service.call(use_cart, "GET"))
         await service.cluster.until(lambda: service.database.writes)
         service.database.edited |= {"k/cart"} if is_edited else set()  # the retry finds that
         await asyncio.sleep(2 * WRITE_S)
@@ -105,6 +107,59 @@ async def test_in_an_outage_a_key_with_an_awaited_change_refuses_before_the_hand
     service.database.is_down = False
     await asyncio.sleep(1)
     assert (await service.call(read, "GET")).body == b'{"count":1}'
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+@pytest.mark.parametrize(
+    ("begins_s", "takes_s", "leaves_after_s", "outage_s", "status"),
+    [
+        (2, 0, None, 5, 200),
+        (2, 0, None, 20, 503),
+        (15, 0, None, 20, 503),
+        (2, 0, 2, 5, 503),
+        (0, 2, None, 20, 200),
+    ],
+    ids=["short outage", "long outage", "overdue", "client leaves", "began before the write"],
+)
+async def test_a_get_that_takes_an_item_delivers_it_or_does_not_run(
+    *, has_generator, begins_s, takes_s, leaves_after_s, outage_s, status
+):
+    async def change(request: Request):
+        async with service.store.use(request.state.shard, "k") as queue:
+            await asyncio.sleep(takes_s * (request.method == "GET"))
+            queue.value["count"] += 10 if request.method == "POST" else -1
+
+    async def end_outage():
+        service.database.is_down = False
+
+    async with service_of(has_generator=has_generator) as service:
+        await service.call(change)
+        service.database.is_down = True
+        get = after(begins_s, service.call(change, "GET", leaves_after_s=leaves_after_s))
+        reply, *_ = await asyncio.gather(
+            get, after(1, service.call(change)), after(outage_s, end_outage())
+        )
+        await asyncio.sleep(15)
+    assert (reply.status, service.database.counts()) == (status, {"k": 20 - (status == 200)})
+    assert (b"retry-after" in reply.headers) == (status == 503)
+
+
+@pytest.mark.parametrize("has_generator", [False, True])
+async def test_reads_that_wait_for_a_write_leave_the_slots_to_other_keys(has_generator):
+    async def use_cart(request: Request):
+        async with service.store.use(request.state.shard, "k") as cart:
+            cart.value["count"] += request.method == "POST"
+
+    async with service_of(has_generator=has_generator) as service:
+        shards = service.shards
+        shards.slots = Slots(1, 30, shards.turn_queue, shards.counts)
+        await service.call(lambda: 1, "GET", "other")
+        service.database.is_down = True
+        waiting = service.call(use_cart), after(1, service.call(use_cart, "GET"))
+        *_, other = await asyncio.gather(
+            *waiting, after(2, service.call(lambda: 1, "GET", "other"))
+        )
+    assert (other.status, other.took_s < 0.5) == (200, True)
 
 
 @pytest.mark.parametrize(

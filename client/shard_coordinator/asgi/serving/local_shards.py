@@ -28,6 +28,7 @@ from shard_coordinator.asgi.serving.response_time import ResponseTime
 from shard_coordinator.asgi.serving.stored import StoredKeys
 from shard_coordinator.asgi.serving.stored_response import StoreErrors, may_wait, serve_with_stores
 from shard_coordinator.asgi.serving.unknown_keys import UnknownKeys
+from shard_coordinator.asgi.serving.waiting_reads import CLIENT_LEFT, wait_before_read
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
 from shard_coordinator.errors import Misdirected
@@ -162,6 +163,12 @@ class LocalShards:
         if (check := self.file_check) is not None and not check.allows_keys:
             is_allowed = await check.decision()
             if not (is_allowed and admits_requests(shard)):
+                return False
+        if self.stored is not None and (written := self.stored.write_before(shard, scope)):
+            if await wait_before_read(scope, client, written) is CLIENT_LEFT:
+                record_of(scope).is_refused = True
+                return True
+            if not admits_requests(shard):
                 return False
         if self.slots is not None and (request := record_of(scope).slot_request) is not None:
             await self.slots.acquire(shard, scope)

@@ -20,11 +20,18 @@ from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored import Stored
 from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.health import HealthTracker, StoreHealth
 from shard_coordinator.stored.late_saves import SlowWrites
 from shard_coordinator.stored.request_keys import RequestKeys
-from shard_coordinator.stored.stores import limits_of, open_shard, use_for_job, watched_cache
+from shard_coordinator.stored.stores import (
+    limits_of,
+    open_shard,
+    use_for_job,
+    watched_cache,
+    write_before_read,
+)
 from shard_coordinator.stored.transactions.request_state import RequestState
 from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import StoredValue
@@ -95,6 +102,15 @@ class StoredKeys:
 
     def _shard_of(self, key: str) -> str:
         return key if self._shard_count is None else shard_for(key, self._shard_count)
+
+    def write_before(self, shard: Shard, scope: Scope) -> Waiter | None:
+        """Return a waiter for the write that must end before this request begins, if it is a read.
+
+        If that times out, `serve` refuses the request.
+        """
+        if not self._holds_reads or is_write(scope) or not may_wait(scope):
+            return None
+        return write_before_read(self._stored, shard, record_of(scope).stored_key or shard.key)
 
     async def serve(self, app: App, scope: Scope, receive: Receive, send: Send) -> None:
         """Load the request's key, and run the application."""

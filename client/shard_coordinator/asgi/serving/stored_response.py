@@ -8,6 +8,7 @@ response is thus delayed once, and not by a second write for the changes of othe
 The response to a read may show a change for whose save someone else waits. A client whose write has
 timed out would find its change, and rely on it. So the read waits for that save too, once, before
 its start. It causes no snapshot and no write, so a read that counts its views is not delayed.
+`waiting_reads.py` holds the reads that arrive during that save.
 """
 
 import asyncio
@@ -15,10 +16,12 @@ import contextlib
 import logging
 import math
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import (
     SERVICE_RESTART,
@@ -32,6 +35,7 @@ from shard_coordinator.asgi.base.messages import (
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond, respond_with
 from shard_coordinator.asgi.servers.aborts import abort_response
+from shard_coordinator.asgi.serving.waiting_reads import wait_before_read
 from shard_coordinator.errors import OutcomeUnknown, Refused, ShardCoordinatorError, Unavailable
 from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.stored import calls
@@ -84,12 +88,17 @@ async def serve_with_stores(
     """Run a request on a shard whose `state` generator has opened a `Stored`."""
     keys = RequestKeys(None, is_write=is_write(scope))
     response = StoredResponse(app, scope, send, errors, stored=None, keys=keys)
+    client = ClientWatch(scope, receive)
+    if not keys.is_write:
+        keys.wait_before_read = partial(wait_before_read, scope, client)
     try:
         with keys:
-            await app(scope, receive, response.send)
+            await app(scope, client.receive, response.send)
     except Exception as error:
         if not await response.explain(error):
             raise
+    finally:
+        client.close()
 
 
 class StoredResponse:
@@ -231,6 +240,8 @@ class StoredResponse:
         failure = self._save_error
         if failure is None and self._stored is not None:
             failure = last_failure(self._stored)
+        elif failure is None and self._keys is not None:
+            failure = self._keys.refusal
         if isinstance(failure, Refused):  # a 503 would ask the client to try again
             return None
         return failure if isinstance(failure, ShardCoordinatorError) else None
