@@ -170,6 +170,7 @@ class _Run:
         self._kill_at = self._timer_at = -math.inf
         self._terminated_at = math.inf  # when the stop began
         self._limited_at = math.inf  # when its timeout did
+        self._has_warned = False
         self.was_stopped = False  # asked to stop before it exited by itself
         self.was_asked = False  # by the request to its task, so it must not start again
         self.was_ended_for_move = False  # by a balancing move, whose stop has yet to begin
@@ -229,7 +230,7 @@ class _Run:
                     except asyncio.CancelledError as error:
                         self._is_abandoned = cancellation is not None
                         cancellation = error
-                        self._stop(is_required=True)
+                        self._stop()
                     if self._channel.is_closed:
                         loop.remove_reader(descriptor)
             finally:
@@ -264,6 +265,7 @@ class _Run:
         if has_exited:
             return messages.ENDED in self._reported or self._kill_group()
         self._stop_if_due()
+        self._warn_if_slow()
         self._send_deadlines()
         if system_now_s() > self._kill_at + _SUPERVISOR_PATIENCE_S:
             self._supervisor.kill()
@@ -273,18 +275,25 @@ class _Run:
         shard, is_wanted = self._shard, self._shard.activity.is_wanted
         has_exited_by_itself = messages.EXITED in self._reported and not self.was_stopped
         if has_exited_by_itself or not _is_owned(shard):
-            self._stop(is_required=True)
+            self._stop()
         elif self._stop_options.ends_when_wanted and shard.is_wanted_elsewhere:
             self.was_asked = True
-            self._stop(is_required=is_wanted)
+            self._stop(grace_s=0.0 if is_wanted else MOVE_WAIT_S)
         elif self.was_stopped:
             return
         elif self._ending.has_begun:
             self.was_ended_for_move = True
-            self._stop(is_required=False)
+            self._stop(grace_s=MOVE_WAIT_S)
         elif shard.epoch != self.epoch and not is_wanted:
             _log.info("command_restarts shard=%r epoch=%d", shard.key, shard.epoch)
-            self._stop(is_required=False)
+            self._stop(grace_s=math.inf)  # no other executor waits for the shard
+
+    def _warn_if_slow(self) -> None:
+        is_slow = system_now_s() >= self._terminated_at + MOVE_WAIT_S
+        if is_slow and self._limited_at == math.inf and not self._has_warned:
+            self._has_warned = True
+            hint = "it starts again once it has ended; if it never does, set a stop timeout"
+            _log.warning("command_still_stopping shard=%r hint=%s", self._shard.key, hint)
 
     def _add_load(self) -> None:
         # A measurement is too low if a process ends during it, and the next one makes up for that.
@@ -292,12 +301,12 @@ class _Run:
             self._shard.add_load(cpu_s - self._cpu_s)
             self._cpu_s = cpu_s
 
-    def _stop(self, *, is_required: bool) -> None:
-        """Send the stop signal once. If nothing requires the stop, its timeout begins later."""
-        if is_required or self._stop_options.own_timeout_s is not None:
-            self._limited_at = min(self._limited_at, system_now_s())
-        else:
-            self._limited_at = min(self._limited_at, system_now_s() + MOVE_WAIT_S)
+    def _stop(self, *, grace_s: float = 0.0) -> None:
+        """Send the stop signal once. The default timeout begins only after `grace_s`."""
+        if self._stop_options.own_timeout_s is not None:
+            grace_s = 0.0
+        self._limited_at = min(self._limited_at, system_now_s() + grace_s)
+        if grace_s:
             self._ending.begin()
         if self._terminated_at == math.inf:
             self._terminated_at = system_now_s()

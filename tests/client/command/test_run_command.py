@@ -14,6 +14,7 @@ import pytest
 
 from shard_coordinator import Executor, LeaseLost, blocking
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.command import runner
 from shard_coordinator.command.runner import run_command
 from shard_coordinator.testing import LoneShard
 from tests.client.command import holder
@@ -206,14 +207,16 @@ async def test_what_an_exited_command_leaves_behind_is_ended():
     assert not alive((await started())[1])
 
 
-async def test_a_higher_epoch_restarts_the_command_after_the_old_one_has_ended():
+async def test_a_higher_epoch_restarts_the_command_after_the_old_one_has_ended(monkeypatch, caplog):
+    monkeypatch.setattr(runner, "MOVE_WAIT_S", 0.01)
+    monkeypatch.setattr(runner, "STOP_TIMEOUT_S", 0.01)
     shard, state = held_shard()
-    script = "trap 'sleep 0.3; echo end >> log; exit' TERM; sleep 100 & echo $SHARD_EPOCH >> log"
+    script = "trap 'sleep 1; echo end >> log; exit' TERM; sleep 100 & echo $SHARD_EPOCH >> log"
     task = start(shard, script + "; wait")
     await until(lambda: words("log"))
     state.epoch = 9
-    await until(lambda: len(words("log")) == 3)
-    assert words("log") == ["5", "end", "9"]
+    await until(lambda: len(words("log")) == 3 or task.done())
+    assert (words("log"), "command_still_stopping" in caplog.text) == (["5", "end", "9"], True)
     task.cancel()
     await asyncio.wait([task])
 
