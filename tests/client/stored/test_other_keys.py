@@ -253,6 +253,22 @@ async def test_the_retry_of_a_write_undoes_nothing_that_came_later(user, monkeyp
     assert await bob.add("order", 0) == (5 if is_deletion else 0)
 
 
+async def test_an_insert_that_arrives_after_its_retry_undoes_no_deletion(user, monkeypatch):
+    async def delay(backend, writes):
+        monkeypatch.setattr(SqlBackend, "_send", send)
+        delayed.append((backend, list(writes.values()), expires_at := time.monotonic() + 1))
+        backend._doubt(writes, time.monotonic(), until=expires_at)
+        raise ConnectionError
+
+    ann, bob, send, delayed = await user("ann"), await user("bob"), SqlBackend._send, []
+    monkeypatch.setattr(SqlBackend, "_send", delay)
+    assert await ann.add("order") == 1
+    await delete(bob, "order")
+    [(backend, writes, expires_at)] = delayed
+    await backend._run(lambda table, _: table.write(writes, expires_at))
+    assert await bob.add("order", 0) == 0
+
+
 async def test_an_insert_is_retried_after_an_earlier_deletion(user, monkeypatch):
     async def fail(backend, writes, _result):
         lose_result(backend, writes, time.monotonic() + 3600)  # as if it had been sent much later

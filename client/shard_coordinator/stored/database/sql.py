@@ -28,7 +28,11 @@ from shard_coordinator.stored.database.databases import (
     StalledError,
     TooLargeError,
 )
-from shard_coordinator.stored.database.deletions import may_be_deleted_since, record_deletion
+from shard_coordinator.stored.database.deletions import (
+    may_be_deleted_since,
+    record_expiries,
+    try_record_deletion,
+)
 from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.pool import Pool
 from shard_coordinator.stored.database.read_queue import ReadQueue
@@ -221,21 +225,28 @@ class SqlBackend:
     async def _write_once(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
         """Return the error, or None, of each key except those to write again at once."""
         first = next(iter(group))
-        # After a deletion, versions begin again, so a delayed write could match the row.
-        if group[first] == DELETION and self._may_arrive(first.key):
+        if group[first] == DELETION and not await self._prepare_deletion(first):
             return {first: TimeoutError("the deletion waits for an earlier write to expire")}
-        if group[first] == DELETION and first.receipt.is_shared_row:
-            await self._run(lambda table, _: record_deletion(table, first.key))
         outcomes = await self._reject_deleted(group)
         if rest := {entry: text for entry, text in group.items() if entry not in outcomes}:
             outcomes |= await self._write_and_judge(rest)
         return outcomes
+
+    async def _prepare_deletion(self, entry: Entry) -> bool:
+        """Return whether it may begin. Versions begin again, so a delayed write could match."""
+        if self._may_arrive(entry.key):
+            return False
+        if not entry.receipt.is_shared_row:
+            return True
+        return await self._run(lambda table, _: try_record_deletion(table, entry.key))
 
     async def _reject_deleted(self, entries: Iterable[Entry]) -> dict[Entry, Exception | None]:
         """Return a conflict for each insert whose repetition could undo a deletion."""
         since = {e.key: e.receipt.first_sent_at for e in entries if e.receipt.may_undo_deletion}
         if not since:
             return {}
+        if until := {key: self._may_arrive_until[key] for key in since if self._may_arrive(key)}:
+            await self._run(lambda table, _: record_expiries(table, until))
         keys = await self._run(lambda table, _: may_be_deleted_since(table, since))
         return {e: changed_outside(e.key, e.run.shard.epoch) for e in entries if e.key in keys}
 
