@@ -44,7 +44,7 @@ class Deadlines(NamedTuple):
     """When each step of a stop is due."""
 
     ask_at: float  # a task that stops itself is asked, even beside other work
-    limit_at: float  # the shard admits only the blocks that its running work may need
+    limit_at: float  # the shard admits no more requests, but still the blocks of running work
     close_at: float  # the shard admits no more work
     interrupt_at: float  # the work that began at `work_began_at` is cancelled
     save_at: float  # all work is, and every connection, because the lease is ending

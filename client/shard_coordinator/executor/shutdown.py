@@ -7,9 +7,11 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator import errors
+from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.crashes.name_lock import MachineLock
+from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import Leaving
 from shard_coordinator.network import calls
@@ -21,6 +23,8 @@ _log: Final = logging.getLogger("shard_coordinator.leaving")
 # Without the user's own limit, stops that have not hung go on for so much longer. The process may
 # be killed meanwhile, but giving them up would lose their state for certain.
 _OVERTIME_S: Final = 120.0
+# Without that limit, uses of stored state end by then, so that saves precede Docker's kill at 10 s.
+_SPARED_S: Final = 8.0
 _HUNG_CHECK_S: Final = 0.5  # a stop hangs without an event
 # The coordinator's head start. Shards that it asks for are unserved only during their own stop.
 _HEAD_START_S: Final = 0.5
@@ -89,6 +93,8 @@ class GracefulShutdown:
     async def _stop_shards(self, began_at: float, *, expects_handoffs: bool) -> None:
         runner, calm_s = self._components.runner, self._timeout_s * _HURRY_SHARE
         runner.waits.begin_exit(began_at, self._timeout_s)
+        sparing_ends = Alarm(runner.stop_sparing)
+        sparing_ends.set(_SPARED_S if self._overtime_s else NEVER)
         try:
             if expects_handoffs:
                 await self._wait_for_handoffs(began_at + calm_s)
@@ -99,6 +105,7 @@ class GracefulShutdown:
             await self._wait_for_stops(began_at + self._timeout_s)
             await self._wait_for_working_stops(ends_at)
         finally:
+            sparing_ends.set(NEVER)
             self._report_unsaved()
         with contextlib.suppress(TimeoutError):
             async with timeout(_REPORT_TIMEOUT_S):

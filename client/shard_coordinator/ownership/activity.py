@@ -30,7 +30,6 @@ _REQUEST_CHECK_S: Final = 0.1
 _REFUSALS_MAX: Final = 10  # in a row; correct code may try a few blocks after one was refused
 
 _open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
-_outermost_block: Final = contextvars.ContextVar["weakref.ref[Block] | None"]("outer", default=None)
 request_blocks: Final = contextvars.ContextVar["RequestBlocks | None"]("blocks", default=None)
 """A request sets this to follow its blocks, and those of its tasks and threads."""
 
@@ -189,7 +188,8 @@ class Activity:
     - Open: it admits requests.
     - Paused, from `pause_until` until that time: new requests wait, so that a stop finds a moment
       without work. It then opens again, unless the stop has closed it.
-    - Limited, late in an exit: new requests wait, but running work may still begin blocks.
+    - Limited, late in an exit: new requests wait. Blocks still begin, because running work may
+      wait for one in any task, such as a writer that it has sent its changes to.
     - Stopping: it admits no requests. `close` and `close_if_no_work` last until `reopen`, and
       `close_if_idle` until its time is over. `finished_at` is final once it has passed.
 
@@ -240,7 +240,7 @@ class Activity:
         self.has_only_refused: bool | None = None
         """Whether every request so far ended in a client error. None before the first."""
         self.is_limited = False
-        """Whether an exit has no time left for work that is independent of the running work."""
+        """Whether an exit has no time left for new requests."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
         self.holds_messages = False
@@ -511,10 +511,6 @@ class Activity:
             return True
         return until is not None and self.clock() < until
 
-    def admits(self, block: "Block") -> bool:
-        """Whether a block outside the shard's task may begin."""
-        return not (self.is_stopping or (self.is_limited and block.is_independent))
-
     def close_if_idle(self, ttl_s: float, for_s: float, *, is_early: bool) -> bool:
         """Close an open shard for `for_s` if it was unused for `ttl_s`. Return whether it was."""
         if self.is_closed:
@@ -582,10 +578,6 @@ class Block(Use):
         if self.scope is not None or (activity.flushes and activity.scope is None):
             self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
             _open_blocks.set((*self.enclosing, self))
-        outer = None if (reference := _outermost_block.get()) is None else reference()
-        self._is_outermost: Final = outer is None or not outer._activity.is_open(outer)  # noqa: SLF001 - same class
-        if self._is_outermost:
-            _outermost_block.set(weakref.ref(self))
         run: object = current_run.get()
         self.may_last: Final = what == STATE_USE and (run is not None or self.scope is not None)
         if (
@@ -602,13 +594,6 @@ class Block(Use):
             return False
         is_open = self._activity.is_open
         return any(block.what != STATE_USE and is_open(block) for block in self.enclosing)
-
-    @property
-    def is_independent(self) -> bool:
-        """Whether it is no part of running work. A thread may lack its caller's context."""
-        if self.is_in_thread or not self._is_outermost:
-            return False
-        return all(isinstance(use, Block) for use in self._activity.requests())
 
     @property
     def changes_in_s(self) -> float:

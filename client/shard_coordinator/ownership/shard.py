@@ -264,7 +264,7 @@ class Shard:
             block.is_held = self.may_save()
         with block:
             # A pause does not apply, because a request that was admitted may begin a block.
-            is_open = activity.admits(block) if scope is None else scope.admits(block)
+            is_open = not activity.is_stopping if scope is None else scope.admits(block)
             if not is_open and what == STATE_USE and (attempt := job_attempt.get()) is not None:
                 is_open = activity.is_open(attempt())  # the stop waits for this run anyway
             if block.is_in_thread and is_open and scope is not None:

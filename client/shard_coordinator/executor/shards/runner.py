@@ -17,7 +17,7 @@ from shard_coordinator._support.user_code.callbacks import catch_callback, error
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.waiters import Waiters
-from shard_coordinator.executor.deadlines import next_owner_deadline
+from shard_coordinator.executor.deadlines import NEVER, next_owner_deadline
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.shards.events import (
     Acknowledge,
@@ -409,8 +409,15 @@ class ShardRunner:
         """Stop every shard, because the process exits at `deadline`."""
         for shard in self._shards.values():
             shard.limit_lease(deadline, "the time for the exit is over")
+            shard.limit_thread_waits(NEVER)  # the exit has its own limit
         self._is_exiting = True
         self.feed(Leaving(stops_all=True))
+
+    def stop_sparing(self) -> None:
+        """Interrupt the uses of stored state that have outlasted their limit, now and later."""
+        self.waits.may_spare = False
+        for shard in self._shards.values():
+            shard.interrupt_spared()
 
     def abandon_stops(self) -> list[Shard]:
         """Begin no more stops. Return the shards that have started and not finished stopping."""
@@ -554,8 +561,9 @@ class ShardRunner:
     def _begin_stop(self, shard: ShardRun) -> None:
         self.stops.take(shard.handle, self._clock())
         shard.begin_stop()
-        release_s, lease_s = self.stops.release_timeout_s, shard.state.lease.ttl_s
-        shard.limit_thread_waits(next_owner_deadline(self._clock(), release_s, lease_s))
+        if not self._is_exiting:
+            release_s, lease_s = self.stops.release_timeout_s, shard.state.lease.ttl_s
+            shard.limit_thread_waits(next_owner_deadline(self._clock(), release_s, lease_s))
         self._spawn(self._stop(shard))
 
     def _spawn(

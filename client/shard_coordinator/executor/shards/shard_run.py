@@ -250,6 +250,11 @@ class ShardRun:
         self.handle.activity.set_wanted(is_wanted=True)
         return self._wait is None or await self._wait.finish(is_overdue=is_overdue)
 
+    def interrupt_spared(self) -> None:
+        """Cancel the blocks that the stop has left to their store."""
+        if self._wait is not None:
+            self._wait.interrupt_spared()
+
     def has_task(self, task: asyncio.Task[Any]) -> bool:
         """Whether the task belongs to the current run. Thread-safe."""
         return self._run is not None and self._run.scope.has_task(task)
@@ -262,8 +267,7 @@ class ShardRun:
             try:
                 await self._run.stop()
             finally:
-                if self._wait is not None:
-                    self._wait.interrupt_spared()
+                self.interrupt_spared()
         elif self._code.on_stop is not None:  # the shard was only prepared
             await run_callback(self._code.on_stop, self.handle)
 

@@ -21,7 +21,8 @@ The short default limit exists for blocks that only the stop code ends. A cancel
 `Stored.use` would leave half of a change, which the store would save. So that limit *spares* such a
 block, and those around it or inside it. The stop code begins, and the closing store waits for it.
 The shard's own background tasks are not spared: they may never leave the block, and the stop code
-may wait for them.
+may wait for them. An exit spares a block only for a few seconds more, or one that hangs would delay
+the saves until the process is killed.
 """
 
 import enum
@@ -192,14 +193,14 @@ class WorkWait:
 
     def _interrupt(self, uses: Collection[object], *, has_lease: bool) -> None:
         """Interrupt these, but leave a use of stored state to its store if that has the time."""
-        if has_lease and self._waits.has_short_default:
+        if has_lease and self._waits.has_short_default and self._waits.may_spare:
             for block in self._activity.blocks_with_state().intersection(uses):
                 block.is_held = True
                 self._spared.add(block)
         self._waits.interrupt(use for use in uses if use not in self._spared)
 
     def interrupt_spared(self) -> None:
-        """Cancel the spared blocks that have outlasted the stop code."""
+        """Cancel the spared blocks that are still open."""
         self._waits.interrupt(filter(self._activity.is_open, self._spared))
 
     def review(self, now: float, *, has_turn: bool) -> Step:
@@ -488,6 +489,8 @@ class WorkWaits:
         """When an exit must save, whatever WebSockets are doing."""
         self.backlogs_end_at = NEVER
         """When an exit drops the messages that WebSockets have queued, so that it can save."""
+        self.may_spare = True
+        """False once an exit has no time left for the uses of stored state."""
         self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
         """Since when `health` has failed, and how long a move then waits for requests."""
         self.move_wait_s: Callable[[], float] = lambda: 0.0

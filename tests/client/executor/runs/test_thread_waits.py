@@ -1,6 +1,7 @@
 """A stop that waits for a call in a thread delays its next owner, and no other shard's save."""
 
 import asyncio
+import contextlib
 import inspect
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -101,6 +102,26 @@ async def test_a_restart_waits_for_an_endless_call_as_long_as_a_next_owner(kind,
         await cluster.until(lambda: starts[1:], within_s=400)
         may_end.set()
     assert starts[1] - restarted_at == pytest.approx(gap_s, abs=1)
+
+
+@pytest.mark.parametrize("kind", ["task", "generator"])
+@pytest.mark.parametrize("has_peer", [False, True])
+async def test_an_exit_waits_for_a_call_within_its_own_limit(kind, has_peer, may_end):
+    async def run(_shard):
+        await asyncio.to_thread(may_end.wait, 60)
+
+    async with LocalCluster(shard_count=1) as cluster, contextlib.AsyncExitStack() as stack:
+        a = new_executor(cluster, "a", run, kind, leave_timeout_s=120)
+        await stack.enter_async_context(a)
+        await cluster.advance(2)
+        if has_peer:
+            await stack.enter_async_context(new_executor(cluster, "b", forever))
+        leaving = asyncio.create_task(a.leave())
+        await cluster.advance(100)
+        has_left = leaving.done()
+        may_end.set()
+        await leaving
+    assert not has_left
 
 
 @pytest.fixture

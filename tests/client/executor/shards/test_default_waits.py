@@ -193,7 +193,7 @@ async def test_a_poller_that_holds_its_stored_cursor_delays_no_move(event):
 
 
 @pytest.mark.parametrize(("begins_s", "is_admitted"), [(2.3, True), (2.7, False), (4.8, False)])
-async def test_an_exit_admits_blocks_for_half_of_its_wait(begins_s, is_admitted):
+async def test_an_exit_admits_requests_for_half_of_its_wait(begins_s, is_admitted):
     async def late_request():
         await asyncio.sleep(begins_s)
         assert bool(service.executor.owned("0")) == is_admitted
@@ -226,17 +226,24 @@ async def test_running_work_begins_blocks_for_the_whole_wait_of_an_exit(call):
         assert service.log == ["loaded", "saved"]
 
 
-async def test_a_background_task_begins_no_block_late_in_an_exit():
-    async def background(shard):
-        await shard.wanted_elsewhere()
-        await asyncio.sleep(4.5)
-        with shard.in_use():
-            await forever()
+async def test_a_request_can_wait_for_a_writer_task_for_the_whole_wait_of_an_exit():
+    has_change, is_written = asyncio.Event(), asyncio.Event()
 
-    async with serving(background) as service:
-        _, stop_s = await asyncio.gather(service.request(3600), service.stop("exit"))
-        assert stop_s < 5.5
-        assert service.log == ["loaded", "interrupted", "saved"]
+    async def write(shard):
+        await has_change.wait()
+        await nested_block(shard)
+        is_written.set()
+
+    async def request(shard):
+        with shard.in_use():
+            await asyncio.sleep(4.5)
+            has_change.set()
+            await is_written.wait()
+
+    async with serving(write) as service:
+        task = asyncio.create_task(request(service.executor.owned("0")))
+        await service.stop("exit")
+        assert (task.exception(), service.log) == (None, ["loaded", "saved"])
 
 
 class Bank:
@@ -311,6 +318,27 @@ async def test_the_default_limit_cuts_no_use_of_a_store(form, event):
 async def test_a_block_that_outlasts_its_use_of_a_store_ends_before_the_next_owner_starts():
     error, row = await stop_during(Bank.before_endless_work, "drain")
     assert (type(error), row) == (LeaseLost, ["debit", "credit"])
+
+
+@pytest.mark.parametrize(("options", "exit_s"), [({}, 8), ({"leave_timeout_s": 60}, 15)])
+async def test_requests_that_hang_in_a_use_of_a_store_let_an_exit_save_before_a_kill(
+    options, exit_s
+):
+    async def hang(shard):
+        async with bank.accounts.use(shard) as account:
+            account.value.append("debit")
+            await forever()
+
+    count = 16 if options else 40  # the second is more than can stop at once
+    async with LocalCluster(shard_count=count) as cluster:
+        bank = Bank(cluster, **options)
+        async with bank.executor as a:
+            await cluster.until(lambda: len(a.running()) == count)
+            requests = [asyncio.create_task(hang(a.owned(str(key)))) for key in range(count)]
+            await asyncio.sleep(0.1)
+            began_at = cluster.now()
+        await asyncio.gather(*requests, return_exceptions=True)
+        assert (cluster.now() - began_at, len(bank.rows)) == (pytest.approx(exit_s, abs=0.5), count)
 
 
 async def test_the_users_own_limit_also_applies_to_a_use_of_a_store():
