@@ -6,6 +6,7 @@ the request's state to a status.
 
 import asyncio
 import contextlib
+import itertools
 
 import pytest
 
@@ -108,6 +109,21 @@ async def test_which_programs_make_room(state, options, status):
     state = Counters().store if state is Stored else state
     async with serving(state=state, max_shards=1, timeout_s=10, **options) as service:
         assert [await service.get(key) for key in ("old", "new")] == [200, status]
+
+
+async def test_new_keys_get_places_although_every_tenth_save_fails():
+    async def failing_at_times(_shard):
+        yield
+        if next(stops) % 10 == 0:
+            raise OSError("the save has failed")
+
+    async def get(number):
+        await asyncio.sleep(number / 10)
+        return await service.get(number)
+
+    stops = itertools.count()
+    async with serving(state=failing_at_times, max_shards=10, min_idle_s=0.5) as service:
+        assert set(await asyncio.gather(*map(get, range(150)))) == {200}
 
 
 def test_hashed_shards_cannot_make_room():

@@ -11,6 +11,10 @@ A shard that ends early, to make room for another, counts like such a move. The 
 be foreseen, and a burst of new keys would stop as many shards before it. A small fixed limit would
 starve a fleet whose stops are slow. So early ends begin one at a time, and each clean stop allows
 one more at once, but never more than the shards that wait.
+
+New keys wait during a pause, and may be refused. If a small share of all saves fails, no pause
+repairs that, and each would soon follow the last. After a first failure, clean stops therefore
+*outweigh* a few failed early ends.
 """
 
 from collections.abc import Collection, Iterable, Mapping
@@ -26,7 +30,10 @@ PAUSES: Final = Delays(first_s=5.0, max_s=300.0, memory_s=600.0)
 """Short at first, because most failures are a single tenant's."""
 
 CLEAN_STOPS: Final = 3
-"""So many clean stops in a row end the trial."""
+"""So many clean stops in a row end the trial, and as many outweigh one failed early end."""
+
+OUTWEIGHED_MAX: Final = 3
+"""More failed early ends in a row suggest an outage, however many clean stops came before."""
 
 HOLD_S: Final = 900.0
 """For so long, a shard whose stop has failed is not chosen again."""
@@ -51,6 +58,8 @@ class FailedMoves:
         self._held_until: dict[str, float] = {}
         self._has_last_stop_failed = False
         self._early_ends_max = 1
+        self._spare_clean_stops = 0
+        """Those since a recent failure that have not outweighed another yet."""
 
     def is_paused(self, now: float) -> bool:
         """Whether no voluntary move may begin."""
@@ -99,11 +108,13 @@ class FailedMoves:
         """Begin the next pause, if a voluntary move or an early end caused this stop."""
         if key not in self._open or self._open[key].epoch != epoch:
             return
-        del self._open[key]
+        is_early_end = isinstance(self._open.pop(key), Claim)
         # Executors choose which shards end early, so a broken tenant has its turn again and again.
         is_known_fault = key in self._held_until and not self._has_last_stop_failed
         self._held_until[key], self._has_last_stop_failed = now + HOLD_S, True
-        if is_known_fault:
+        is_outweighed = is_early_end and self._spare_clean_stops >= CLEAN_STOPS
+        self._spare_clean_stops = max(0, self._spare_clean_stops - CLEAN_STOPS)
+        if is_known_fault or is_outweighed:
             self._trials.discard(key)
             return
         # Moves that began together are one attempt, however far apart their stops time out.
@@ -121,8 +132,11 @@ class FailedMoves:
                 self._has_last_stop_failed = False
                 self._clean_stops_left -= key in self._trials
                 self._early_ends_max += isinstance(stop, Claim)
+                self._spare_clean_stops += 1
             self._trials.discard(key)
         if self._clean_stops_left <= 0 or now >= self._paused_until + PAUSES.memory_s:
             self._clean_stops_left, self._pause_s = 0, 0.0
             self._trials.clear()
         self._held_until = {key: until for key, until in self._held_until.items() if until > now}
+        spare_max = OUTWEIGHED_MAX * CLEAN_STOPS if self._held_until else 0
+        self._spare_clean_stops = min(self._spare_clean_stops, spare_max)

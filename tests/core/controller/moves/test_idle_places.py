@@ -145,6 +145,25 @@ def test_a_known_fault_renews_the_pause_only_after_another_failure(is_only_one):
     assert failed.is_paused(world.now) is not is_only_one
 
 
+@pytest.mark.parametrize(
+    ("has_failed", "clean_stops", "failures"),
+    [(False, 50, 1), (True, 2, 1), (True, 3, 2), (True, 6, 3), (True, 50, 4)],
+)
+def test_after_a_first_failure_clean_stops_outweigh_a_few_more(has_failed, clean_stops, failures):
+    def fail(key):
+        failed.record_early_ends([Claim(key, 1)])
+        failed.record_failure(key, 1, world.now)
+        return failed.is_paused(world.now)
+
+    world = full_world()
+    failed = world.soft_state.balancer.failed_moves
+    if has_failed:
+        fail("first")
+        world.now += PAUSES.first_s
+    take(world, clean_stops)
+    assert [fail(f"k{number}") for number in range(failures)] == [False] * (failures - 1) + [True]
+
+
 def asked_for_room(world):
     world.soft_state.limits.full_pools_at -= 1
     names = world.namespace.executors
