@@ -152,10 +152,9 @@ class Cache:
         """Give the use's request, if it has one, the entry's handle and value."""
         if use.request_state is None:
             return
-        use.request_state["shard"] = self.memory.handle_of(use.entry)
-        if use.entry.is_readable:
-            use.request_state["shard_state"] = use.entry.value
-        else:
+        entry, handle = use.entry, self.memory.handle_of(use.entry)
+        use.request_state.update(shard=handle, shard_state=entry.value)
+        if not entry.is_readable:
             use.request_state.pop("shard_state", None)
 
     def admitting(self, shard: Shard) -> OpenShard:

@@ -28,8 +28,9 @@ class Charges:
 
     def call(self, function: Callable[[A], T], argument: A) -> T:
         """Call a function on the event loop."""
-        if self._step is None:
-            return function(argument)
+        account = current.thread.account
+        if self._step is None or (account is not None and account[1] == self._name):
+            return function(argument)  # in the second case, the caller is already measured
         result: T = self._step(function, argument)
         return result
 

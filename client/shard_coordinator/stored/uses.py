@@ -12,8 +12,9 @@ So it waits only for the uses that are `is_changing`, and only these pause for i
 import asyncio
 import functools
 from collections.abc import Callable, Iterator
-from dataclasses import dataclass, field
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final, Generic, TypeVar, cast
+
+from msgspec import Struct
 
 from shard_coordinator.ownership.store_reports import VALUE_LOST
 
@@ -26,11 +27,10 @@ _ASSIGNED: Final = (
 )
 
 
-@dataclass(eq=False, slots=True)
-class KeyUse(Generic[E]):
+class KeyUse(Struct, Generic[E], eq=False):
     """A request or block that is using a key."""
 
-    entry: E = field(init=False)  # a deletion or a reload replaces it
+    entry: E = cast("E", None)  # set when it begins; a deletion or a reload replaces it
     task: asyncio.Task[Any] | None = None  # set while user code runs
     delays_snapshots: bool = False
     is_changing: bool = True  # it may be halfway through a change; see the top of this file

@@ -9,8 +9,10 @@ A fleet of more than ten processes that uses the hash as a process number must p
 `worker-02`, or import its placement.
 """
 
+import functools
 from collections.abc import Sequence
 from hashlib import blake2s
+from typing import Final
 
 from shard_coordinator._support.parsing.keys import Key, key_text
 
@@ -25,6 +27,10 @@ def place_of(key: Key, count: int) -> int:
 def shard_for(key: Key, shard_count: int) -> str:
     """Return the shard ("0" to "n-1") that holds `key` in a fixed namespace of n shards."""
     return str(place_of(key, shard_count))
+
+
+cached_shard_for: Final = functools.lru_cache(maxsize=4096)(shard_for)
+"""For the keys of a `Stored`, which are short, and are hashed again by their owner."""
 
 
 def is_left_over(shard: str, shard_count: int | None) -> bool:

@@ -71,7 +71,7 @@ def own_record(scope: Scope) -> RequestRecord:
 
 def is_long_poll(scope: Scope) -> bool:
     """Whether it is a declared poll. A WebSocket is none, even if `long_polls` matches it."""
-    return record_of(scope).is_declared_poll and scope["type"] == "http"
+    return RECORD in scope and scope[RECORD].is_declared_poll and scope["type"] == "http"
 
 
 def needs_slot(scope: Scope) -> bool:

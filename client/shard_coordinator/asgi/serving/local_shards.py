@@ -195,6 +195,8 @@ class LocalShards:
         record = record_of(scope)
         if record.is_refused:
             return refuse(app, scope, send)
+        if open_blocks.get():
+            return _outside_blocks(partial(self.serve, shard, app, scope, receive, send))
         if self.slots is None or record.slot_request is None:
             return self._serve(shard, app, scope, receive, send)
         return self.slots.run(partial(self._serve, shard, app), app, scope, receive, send)
@@ -226,7 +228,6 @@ class LocalShards:
         else:
             exchange = Exchange(scope, send, busy)
         shard.activity.begin(exchange)
-        blocks_token = open_blocks.set(())  # a block may have called the application in its task
         try:
             if isinstance(state, _LOADS_PER_REQUEST):
                 await measure(state.serve(app, scope, receive, exchange.send))
@@ -239,7 +240,6 @@ class LocalShards:
             if not _absorb(error, exchange, shard, scope):
                 raise
         finally:
-            open_blocks.reset(blocks_token)
             charge.end()
             shard.activity.end(exchange)
             if shard.activity.has_only_refused is not False:
@@ -250,6 +250,15 @@ class LocalShards:
         # The shard is already free to move, however slowly the client reads.
         if exchange.is_ending:
             await exchange.finish(app, self.counts)
+
+
+async def _outside_blocks(serve: Callable[[], Awaitable[None]]) -> None:
+    """Hide a transaction from the request that it has made by calling the application."""
+    token = open_blocks.set(())
+    try:
+        await serve()
+    finally:
+        open_blocks.reset(token)
 
 
 def _absorb(error: BaseException, exchange: Exchange, shard: Shard, scope: Scope) -> bool:

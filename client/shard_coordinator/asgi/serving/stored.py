@@ -35,7 +35,7 @@ from shard_coordinator.stored.stores import (
 from shard_coordinator.stored.transactions.request_state import RequestState
 from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import StoredValue
-from shard_coordinator.wire.hashing import is_left_over, shard_for
+from shard_coordinator.wire.hashing import cached_shard_for, is_left_over
 
 _UNKNOWN: Final = StoreHealth(None, 0.0, None, "", has_probe=False)
 _NO_KEYS: Final = contextlib.nullcontext()
@@ -101,7 +101,7 @@ class StoredKeys:
         return use_for_job(self._stored, shard)
 
     def _shard_of(self, key: str) -> str:
-        return key if self._shard_count is None else shard_for(key, self._shard_count)
+        return key if self._shard_count is None else cached_shard_for(key, self._shard_count)
 
     def write_before(self, shard: Shard, scope: Scope) -> Waiter | None:
         """Return a waiter for the write that must end before this request begins, if it is a read.
