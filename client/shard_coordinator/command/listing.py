@@ -127,7 +127,7 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
         raise ValueError(f"line {line_of(error)} of --shards-from is not UTF-8") from None
     printed = text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
     if number := find_marked(printed):
-        raise ValueError(f"line {number} of --shards-from {MARK_PROBLEM}")
+        _log.warning("listed_key_skipped hint=line %d of --shards-from %s", number, MARK_PROBLEM)
     lines = [line for line in map(str.strip, printed) if line]
     if lines and (decoration := _find_decoration(lines, shell_command)):
         raise ValueError(
@@ -140,7 +140,7 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
 def _parse_line(line: str) -> _Row:
     key, _, version = line.partition("\t")
     key = key.rstrip()
-    return None if key in _NULLS else key, version or None
+    return None if key in _NULLS or find_marked([key]) else key, version or None
 
 
 def _find_decoration(lines: list[str], shell_command: str) -> str | None:

@@ -32,13 +32,18 @@ def test_lines_are_keys_with_optional_versions(output, rows):
         (b"slug\na\n(1 row)\n", "1 row"),
         (b"id\n1\n", "'id'"),
         (b"a\n\xe9\n", "line 2 .* UTF-8"),
-        ("a\r\n\r\n".encode("utf-8-sig") * 2, "line 3 .* byte order mark"),
-        ("a\n".encode("utf-16") * 2, "line 2 .* byte order mark"),
     ],
 )
 def test_other_output_is_an_error_that_names_the_cause(output, cause):
     with pytest.raises(ValueError, match=cause):
         parse_output(output, QUERY)
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
+def test_a_key_with_a_byte_order_mark_is_skipped_and_the_others_run(encoding, caplog):
+    joined = "a\r\n\r\n".encode(encoding) + "b\r\nc\r\n".encode(encoding)
+    assert [key for key, _ in parse_output(joined, QUERY)] == ["a", None, "c"]
+    assert "line 3 of --shards-from begins with a byte order mark" in caplog.text
 
 
 @pytest.mark.parametrize("rest", ["", "a\n"])
