@@ -51,7 +51,8 @@ class KeyUse(Struct, Generic[E], eq=False):
     has_value: bool = False  # user code has got the shared value through it
     has_blocks: bool = False  # of `transaction`
     is_copy_changed: Callable[[Any], bool] | None = None  # `DeadCopy.is_changed` of its last block
-    is_block_left: Callable[[], bool] | None = None  # set during a thread's block; see `watch_call`
+    open_blocks: int = 0  # that have got their copy, and have not ended
+    has_last_block_failed: bool = False
 
     @property
     def has_only_blocks(self) -> bool:

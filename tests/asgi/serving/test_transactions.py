@@ -9,7 +9,8 @@ from typing import Annotated
 
 import litestar
 import pytest
-from fastapi import Depends, FastAPI, HTTPException, Request, WebSocket
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, Response, WebSocket
+from fastapi.responses import StreamingResponse
 
 from shard_coordinator import Executor, SqlStore, Stored
 from shard_coordinator._support.log_throttle import LogThrottle
@@ -114,19 +115,84 @@ async def test_no_response_tells_of_a_block_before_its_save(service, method, sta
     assert second.saved[0] == {"k": 1 if status else 2}
 
 
-@pytest.mark.parametrize(("scope", "counts"), [("function", {"k": 1}), ("request", {})])
-async def test_a_dependency_can_be_the_block_only_if_it_ends_first(service, scope, counts):
-    async def atomic(request: Request):
-        async with request.state.stored.transaction() as counter:
-            yield counter
+async def atomic(request: Request):
+    async with request.state.stored.transaction() as counter:
+        yield counter
 
+
+@pytest.mark.parametrize("has_conflict", [False, True])
+@pytest.mark.parametrize("layers", [0, 1, 2])
+@pytest.mark.parametrize("scope", ["function", "request"])
+async def test_a_success_follows_the_commit_of_a_dependency(service, scope, layers, has_conflict):
     async def handler(counter: Annotated[dict, Depends(atomic, scope=scope)]):
-        counter["count"] += 1
+        counter["count"] += 10
+        await asyncio.sleep(1)
 
-    reply = await service.call(handler)
-    await asyncio.sleep(2)
-    assert (reply.status == 200, service.database.counts()) == (bool(counts), counts)
-    assert counts or 'scope="function"' in str(reply.error)
+    calling = asyncio.create_task(service.call(handler, layers=layers))
+    await asyncio.sleep(0.5)
+    await service.call(add if has_conflict else read)
+    reply = await calling
+    assert (reply.status, reply.is_complete) == (503 if has_conflict else 200, True)
+    assert reply.saved[0] == {"k": 1 if has_conflict else 10}
+
+
+@pytest.mark.parametrize("has_conflict", [False, True])
+async def test_no_success_follows_a_block_that_fails_while_middleware_has_the_response(
+    service, has_conflict
+):
+    app = FastAPI()
+
+    @app.middleware("http")
+    async def log_body(request, call_next):
+        body = [part async for part in (await call_next(request)).body_iterator]
+        await asyncio.sleep(1)
+        return Response(b"".join(body))
+
+    @app.post("/")
+    async def handler(counter: Annotated[dict, Depends(atomic)], background: BackgroundTasks):
+        counter["count"] += 10
+        background.add_task(asyncio.sleep if has_conflict else fail, 0)
+        await asyncio.sleep(1)
+
+    async def fail(_):
+        raise OSError
+
+    calling = asyncio.create_task(service.call_app(app))
+    await asyncio.sleep(0.5)
+    await service.call(add)
+    assert (await calling).status == (503 if has_conflict else None)
+
+
+async def test_a_stream_is_not_delayed_by_a_dependency_but_ends_after_its_commit(service):
+    async def handler(counter: Annotated[dict, Depends(atomic)]):
+        counter["count"] += 1
+        return StreamingResponse(iter_parts())
+
+    async def iter_parts():
+        yield "part"
+
+    reply = await service.call(handler, layers=1)
+    assert (reply.saved, reply.is_complete) == ([{}, {}, {"k": 1}], True)
+
+
+@pytest.mark.parametrize("layers", [0, 1])
+async def test_a_response_does_not_wait_for_the_block_of_a_task(service, layers):
+    async def handler(request: Request):
+        tasks.append(asyncio.create_task(adding(60)(request)))
+        await asyncio.sleep(1)
+
+    tasks = []
+    reply = await service.call(handler, layers=layers)
+    await asyncio.gather(*tasks)
+    assert (reply.status, reply.took_s < 2, service.database.counts()) == (200, True, {"k": 1})
+
+
+async def test_a_response_after_its_block_does_not_wait_for_background_tasks(service):
+    async def handler(request: Request, background: BackgroundTasks):
+        background.add_task(asyncio.sleep, 60)
+        await adding()(request)
+
+    assert (await service.call(handler)).took_s < 1
 
 
 @pytest.mark.parametrize("waits_for", ["its turn", "the database"])
@@ -273,7 +339,10 @@ async def test_blocks_work_in_the_threads_of_a_framework(workers, serve, create_
     assert serve.saved() == {"count": 10}
 
 
-async def test_a_def_dependency_commits_and_is_warned_of(workers, serve, caplog, monkeypatch):
+@pytest.mark.parametrize("scope", ["function", "request"])
+async def test_a_def_dependency_commits_and_is_warned_of(
+    workers, serve, scope, caplog, monkeypatch
+):
     def atomic(request: Request):
         with request.state.stored.transaction() as counter:
             yield counter
@@ -282,36 +351,16 @@ async def test_a_def_dependency_commits_and_is_warned_of(workers, serve, caplog,
     monkeypatch.setattr(mistakes, "_log_throttle", LogThrottle(0))
 
     @app.post("/k")
-    def handler(counter: Annotated[dict, Depends(atomic, scope="function")]):
+    def handler(counter: Annotated[dict, Depends(atomic, scope=scope)]):
         counter["count"] += 1
+        return counter["count"]
+
+    async def post():
+        assert await workers.post_json("/k", via="a") <= serve.saved()["count"]
 
     await serve(app)
-    await asyncio.gather(*(workers.post_json("/k", via="a") for _ in range(10)))
+    await asyncio.gather(*(post() for _ in range(10)))
     assert (serve.saved(), "transaction_spans_calls" in caplog.text) == ({"count": 10}, True)
-
-
-async def test_a_def_dependency_that_outlasts_the_response_fails_it(workers, serve):
-    def atomic(request: Request):
-        with request.state.stored.transaction() as counter:
-            yield counter
-
-    app = FastAPI()
-
-    @app.post("/k")
-    async def handler(request: Request, counter: Annotated[dict, Depends(atomic)]):
-        counter["count"] += 1
-        await until(request.state.stored._use.is_block_left, within_s=60)  # the pool has let go
-
-    @app.put("/k")
-    async def count(request: Request):
-        async with request.state.stored.transaction() as counter:
-            return counter["count"]
-
-    await serve(app)
-    async with workers.http.post(workers.url("/k", via="a")) as response:
-        assert response.status == 500
-    async with workers.http.put(workers.url("/k", via="a")) as response:
-        assert await response.json() == 0
 
 
 async def test_a_thread_can_be_in_a_block_while_its_request_responds(workers, serve):

@@ -132,6 +132,8 @@ class StoredKeys:
                 response = StoredResponse(app, scope, send, self._errors, stored=stored, keys=keys)
                 with stored.for_request(state), keys or _NO_KEYS:
                     await app(scope, receive, response.send)
+                    if response.held:
+                        await response.send_held()
         except Exception as error:
             if response is None:
                 await self._refuse(app, scope, send, error)

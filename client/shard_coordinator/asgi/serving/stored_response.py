@@ -5,6 +5,13 @@ comes before each message that tells the client of the result: the start of the 
 end. If the length is known, the start is kept until the first part of the body. An ordinary
 response is thus delayed once, and not by a second write for the changes of other requests.
 
+A transaction may be open when a success ends. If FastAPI runs it as a dependency, it commits only
+after that message, and can still fail. If it is in a task that the handler has left behind, it does
+not concern the response. Its task does not tell which, because middleware runs dependencies in
+tasks of its own. But a dependency always ends, or raises, before the application returns. So the
+end of the response is *held* until then, while the application goes on as if it had been sent. It
+is also held after a failed block, because middleware may have delayed the message meanwhile.
+
 The response to a read may show a change for whose save someone else waits. A client whose write has
 timed out would find its change, and rely on it. So the read waits for that save too, once, before
 its start. It causes no snapshot and no write, so a read that counts its views is not delayed.
@@ -94,6 +101,8 @@ async def serve_with_stores(
     try:
         with keys:
             await app(scope, client.receive, response.send)
+            if response.held:
+                await response.send_held()
     except Exception as error:
         if not await response.explain(error):
             raise
@@ -122,6 +131,7 @@ class StoredResponse:
         "_start",
         "_stored",
         "_waits",
+        "held",
     )
 
     def __init__(
@@ -141,6 +151,8 @@ class StoredResponse:
         self._report: Final = errors.report
         self._stored: Final = stored
         self._keys: Final = keys
+        self.held: list[Message] | None = None
+        """If this is set when the application has returned, call `send_held`."""
         self._start: Message | None = None  # while it is kept
         self._last: Message | None = None  # that was passed on
         self._bytes_left = math.inf
@@ -153,16 +165,15 @@ class StoredResponse:
         """Pass on a message of the application."""
         if self._is_replaced:
             return
+        if self.held is not None:
+            self.held.append(message)
+            return
         if message["type"] == "http.response.start" and self._last is None:
             status = message["status"]
             if status == 500 and (failure := self._failure()) is not None:
                 await self._replace(failure)
                 return
-            self._is_success = status < 400
-            if self._keys is not None and status < 500:
-                self._waits = self._keys.is_write or bool(self._keys.unconfirmed())
-                if not self._waits:
-                    self._keys.record_start()
+            self._decide_wait(status)
             if self._waits:
                 record_of(self._scope).awaits_save = True
                 self._bytes_left = _length_of(message)
@@ -174,6 +185,9 @@ class StoredResponse:
             self._bytes_left -= len(message.get("body", b""))
             # A client that has all the stated bytes does not wait for a last, empty message.
             is_end = self._bytes_left <= 0 or not message.get("more_body")
+            if is_end and self._is_success and self._must_hold():
+                self.held = [message]
+                return
             if is_end or self._start is not None:
                 await self._save(is_end=is_end)
             if (start := self._start) is not None:
@@ -184,6 +198,23 @@ class StoredResponse:
             return
         self._last = message
         await self._send(message)
+
+    def _decide_wait(self, status: int) -> None:
+        self._is_success = status < 400
+        if self._keys is not None and status < 500:
+            self._waits = self._keys.is_write or bool(self._keys.unconfirmed())
+            if not self._waits:
+                self._keys.record_start()
+
+    def _must_hold(self) -> bool:
+        return self._keys is not None and self._keys.is_write and self._keys.has_uncommitted_block()
+
+    async def send_held(self) -> None:
+        """Wait for the save, and end the response."""
+        await self._save(is_end=True)
+        for message in filter(None, (self._start, *(self.held or ()))):
+            self._last = message
+            await self._send(message)
 
     async def _save(self, *, is_end: bool) -> None:
         if self._save_error is not None:

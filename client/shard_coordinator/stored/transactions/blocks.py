@@ -45,7 +45,9 @@ class Block:
     __slots__ = (
         "_cache",
         "_has_changed",
+        "_has_copied",
         "_has_turn",
+        "_is_committed",
         "_use",
         "_was_delaying",
         "draft",
@@ -61,7 +63,8 @@ class Block:
         """Set while its changes can still be committed."""
         self._cache: Final = cache
         self._use: Final = use
-        self._has_turn = self._was_delaying = self._has_changed = False
+        self._has_turn = self._was_delaying = False
+        self._has_copied = self._has_changed = self._is_committed = False
 
     async def begin(self) -> Draft:
         """Wait for the turn, and copy the value."""
@@ -81,7 +84,8 @@ class Block:
             text = f"the transaction on key {self.entry.key!r} did not begin: a save is overdue"
             raise Unavailable(text) from self.entry.error
         self.entry.require_readable()
-        self.draft = Draft(self.entry.value)
+        self.draft, self._has_copied = Draft(self.entry.value), True
+        use.open_blocks += 1
         return self.draft
 
     async def _take_turn(self) -> None:
@@ -102,10 +106,13 @@ class Block:
 
     async def commit(self) -> None:
         """Make the copy's changes in the shared value, and wait for their save."""
+        if self.draft is not None:  # otherwise it has deleted its key
+            await self._apply_and_save(self.draft)
+        self._is_committed = True
+
+    async def _apply_and_save(self, draft: Draft) -> None:
         entry, use = self.entry, self._use
-        if self.draft is None:
-            return
-        self._apply(self.draft)
+        self._apply(draft)
         if use.has_only_blocks:
             use.saved_after = entry.numbers.queued
         # The next blocks can then share this write. But if other shards write the key too, a
@@ -174,6 +181,9 @@ class Block:
     def end(self) -> None:
         """Drop the copy, and let the next block begin."""
         self.draft = None
+        if self._has_copied:
+            self._use.open_blocks -= 1
+            self._use.has_last_block_failed = not self._is_committed
         self._release_turn()
         check_copy_soon(self._use)
         if self._was_delaying and self._use.task is not None:

@@ -1,10 +1,7 @@
 """Finds the mistakes that a block cannot raise an error for, because they show only later."""
 
 import asyncio
-import contextvars
 import logging
-import weakref
-from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
@@ -25,26 +22,6 @@ _SPANS_CALLS: Final = (
 )
 
 _log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
-
-
-class _CallMark:
-    """Only a context refers to it, so it is freed when no code can run in that context any more."""
-
-
-_call_mark: Final = contextvars.ContextVar[_CallMark]("call_mark")
-
-
-def watch_call() -> Callable[[], bool]:
-    """Return a function that tells whether the running call of a thread has returned.
-
-    FastAPI runs a `def` dependency up to its `yield` in one call, and the rest after the response.
-    That response would confirm changes that can still fail. But a thread that outlives its request
-    may have a block open at the response too, and is right to. The difference is that each call in
-    a thread pool has its own context, so the dependency's is gone while its block is still open.
-    """
-    _call_mark.set(mark := _call_mark.get(_CallMark()))
-    reference = weakref.ref(mark)
-    return lambda: reference() is None
 
 
 def check_copy(use: KeyUse[Entry]) -> None:

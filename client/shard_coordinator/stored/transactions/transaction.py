@@ -67,9 +67,7 @@ class Transaction(Generic[T]):
         self._use.entry.uses.has_threads = True
         block = self._prepare(threading.get_ident())
         try:
-            draft = self._run(block.begin())
-            self._use.is_block_left = mistakes.watch_call()
-            return self._show(block, draft)
+            return self._show(block, self._run(block.begin()))
         except BaseException as error:
             self._end_from_thread(block, error)
             raise
@@ -80,7 +78,7 @@ class Transaction(Generic[T]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
-        block, self._use.is_block_left = self._hide(), None
+        block = self._hide()
         try:
             if error is None:
                 self._run(block.commit())
