@@ -240,6 +240,25 @@ async def test_slow_moves_do_not_hide_a_mistake(scenario, edits, tmp_path, monke
 
 @needs_node
 @pytest.mark.long
+async def test_a_stall_just_after_the_second_set_does_not_hide_a_mistake(tmp_path, monkeypatch):
+    wait, stalled = handoffs.until, []
+
+    async def stall_and_wait(*arguments):
+        """The scenario's only such wait begins as it lets the first set through."""
+        if not stalled:
+            await wait(lambda: "1" in begun[-1].proxy.traffic.asked_to_release_at, 20)
+            stalled.append(time.sleep(1))  # noqa: ASYNC251 - the stall
+        return await wait(*arguments)
+
+    begun = []
+    monkeypatch.setattr(handoffs, "_respond_slowly", begun.append)
+    monkeypatch.setattr(handoffs, "until", stall_and_wait)
+    result = await result_of(node_example(tmp_path / "wrong", *FORGETS_STOPPING), handoffs.release)
+    assert result.result is not Outcome.PASSED
+
+
+@needs_node
+@pytest.mark.long
 @pytest.mark.parametrize(("stall_s", "outcome"), [(0.0, "passed"), (0.3, "not_checked")])
 async def test_a_set_that_comes_after_the_stop_counts_unless_the_machine_stalled(
     stall_s, outcome, tmp_path, monkeypatch

@@ -14,7 +14,6 @@ from coordinator.conformance.scenario import Rule, scenario
 from coordinator.conformance.traffic import Moment
 from coordinator.conformance.trial import (
     LEASE_S,
-    OUTPUT_DELAY_S,
     OVERDUE_AT_ONCE,
     PATIENCE_S,
     Trial,
@@ -24,8 +23,10 @@ from coordinator.conformance.trial import (
 _SLOW_RESPONSE_S: Final = 0.5
 _BEGIN_START_S: Final = 0.15
 """An executor that applies its sets on a timer would otherwise see only the release."""
-_STALL_MAX_S: Final = 0.25
-"""Half of the recommended stop time. After a longer stall, a set may miss the stop."""
+_STOP_S: Final = 0.5
+"""The recommended stop time."""
+_STALL_MAX_S: Final = _STOP_S / 2
+"""After a longer stall, a set may miss the stop."""
 
 
 def _respond_slowly(trial: Trial) -> None:
@@ -75,10 +76,11 @@ async def release(trial: Trial) -> None:
             f"It did not acknowledge `released` for each shard and epoch within {PATIENCE_S:.0f} s."
         )
     await trial.expect_one_owner()
-    # A late second set is no fault by itself, because an executor need not poll during a stop.
+    # A stall can delay the second set beyond the stop, or make an early acknowledgement seem to
+    # come with the `stop` line. It hides nothing if enough of the stop was left after that set.
     stopped_at = trial.process.output.runs["0"][-1].stopped_at
-    if trial.proxy.traffic.asked_to_release_at.get("1", math.inf) + OUTPUT_DELAY_S > stopped_at:
-        trial.require_no_stall(set_sent_at, stopped_at, _STALL_MAX_S)
+    left_s = stopped_at - trial.proxy.traffic.asked_to_release_at.get("1", math.inf)
+    trial.require_no_stall(set_sent_at, stopped_at, max(_STALL_MAX_S, left_s - _STOP_S))
 
 
 @scenario(
