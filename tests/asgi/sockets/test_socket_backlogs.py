@@ -312,6 +312,16 @@ async def test_an_exit_beside_an_endless_backlog_saves_within_ten_seconds(
     assert caplog.text.count("websocket_backlog_dropped") == 1
 
 
+@pytest.mark.parametrize(("count", "text"), [(20, "0.35"), (750, "0.01"), (3500, "0.002")])
+async def test_an_exit_with_a_generator_answers_a_backlog_that_ends_in_time(count, text, caplog):
+    async with open_rooms() as rooms:
+        client = rooms.connect(rooms.echo, *[text] * count)
+        rooms.executor._components.end_messages_at(lease_now_s() + 8.25, lease_now_s() + 5)
+        await rooms.stop("exit")
+        assert client.received == [*[text] * count, 1012]
+    assert "dropped" not in caplog.text
+
+
 async def test_a_sticky_sessions_backlog_is_answered_at_an_exit():
     async with open_rooms() as rooms:
         sessions = open_requests.OpenRequests(None, RequestCounts())

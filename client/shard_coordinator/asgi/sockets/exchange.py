@@ -67,6 +67,7 @@ class SocketExchange(Exchange, Socket):
     _left_queue: asyncio.Event  # while `QUEUED`
     _served = Served.UPLOADS  # while `_HOLDING`
     _backlog_until = -math.inf  # by when a stop wants the messages of a backlog to end
+    _cut_backlog_at = -math.inf  # the same for a backlog that is too long to end by then
     _admits_slow_backlog = False
     _is_from_backlog = False  # the handler's message began during a hold, as part of one
     _progressed_at = -math.inf  # when the handler last asked for a message, or got one
@@ -143,9 +144,10 @@ class SocketExchange(Exchange, Socket):
 
     @property
     def _has_time_for_backlog(self) -> bool:
-        ends_at = lease_now_s() + self._traffic.mean_message_s
+        now, message_s = lease_now_s(), self._traffic.mean_message_s
+        can_finish = now + max(1, self._backlog.unread) * message_s < self._backlog_until
         is_admitted = self._admits_slow_backlog or self._traffic.is_quick
-        return is_admitted and ends_at < self._backlog_until
+        return is_admitted and (can_finish or now + message_s < self._cut_backlog_at)
 
     @property
     def changes_in_s(self) -> float:
@@ -444,9 +446,10 @@ class SocketExchange(Exchange, Socket):
         if on_finished is not None:
             self.phase, self._on_finished = Phase.FINISHING, on_finished
 
-    def limit_backlog(self, until: float, *, admits_slow: bool) -> None:
-        """Let a hold begin those messages of a backlog that should end by then."""
-        self._backlog_until, self._admits_slow_backlog = until, admits_slow
+    def limit_backlog(self, until: float, *, cut_at: float, admits_slow: bool) -> None:
+        """Let a hold begin a backlog that should end by then, and any other until `cut_at`."""
+        self._backlog_until, self._cut_backlog_at = until, min(cut_at, until)
+        self._admits_slow_backlog = admits_slow
 
     def close_if_held(self, now: float) -> None:
         """Close the socket if its handler waits for a message, and would not get one."""

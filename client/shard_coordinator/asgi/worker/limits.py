@@ -10,8 +10,8 @@ from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S
 FINISH_TIMEOUT_S: Final = 300.0
 _GET_S: Final = MESSAGE_S  # how long a GET may take if it delays a save at exit
 _GET_GRACE_S: Final = 3.0  # how much longer an older one may take
-# For the sockets' queued messages at exit. A generator saves only afterwards, and a kill after 10 s
-# would lose more than the rest of them.
+# For a socket's queued messages, if an exit cannot deliver them all. A generator saves only
+# afterwards, and a kill after 10 s would lose more than the rest of them.
 _BACKLOGS_S: Final = 5.0
 _FOREVER_S: Final = 365 * 86_400.0  # replaces infinity, which JSON lacks
 

@@ -80,8 +80,8 @@ class Socket(Use):
         """Whether a stop has closed it, and the handler is not about to call `receive`."""
 
     @abc.abstractmethod
-    def limit_backlog(self, until: float, *, admits_slow: bool) -> None:
-        """Let a hold begin those messages of a backlog that should end by then."""
+    def limit_backlog(self, until: float, *, cut_at: float, admits_slow: bool) -> None:
+        """Let a hold begin a backlog that should end by then, and any other until `cut_at`."""
 
     @abc.abstractmethod
     def close_if_held(self, now: float) -> None:
@@ -145,7 +145,7 @@ class MessageHold:
 
         The time for backlogs counts from `backlogs_since`, or else from the beginning of the hold.
         It is `NEVER` unless the move is required. In the first stage, that time does not begin
-        before `hurried_at`. It ends by `backlogs_until`.
+        before `hurried_at`. A backlog that is too long for it is cut at `backlogs_until`.
         """
         sockets = self._sockets()
         if not self.is_active:
@@ -159,9 +159,9 @@ class MessageHold:
         since = self.began_at if backlogs_since is None else backlogs_since
         self._is_required = since < NEVER
         since = max(since, min(hurried_at, self._served_until))
-        backlogs_until = min(backlogs_until, since + MESSAGE_S, until)
+        ends_at = min(since + MESSAGE_S, until)
         for socket in sockets:
-            socket.limit_backlog(backlogs_until, admits_slow=has_time)
+            socket.limit_backlog(ends_at, cut_at=backlogs_until, admits_slow=has_time)
         if self._is_serving and not self._may_serve(now, has_time=has_time):
             self._end_serving(now)
         self.serves_all = self._is_serving and any(one.outlasts_a_message for one in sockets)
