@@ -18,7 +18,11 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.asgi.admission.client_watch import ClientWatch, has_small_body
-from shard_coordinator.asgi.admission.turn_queue import refuse, runs_without_client
+from shard_coordinator.asgi.admission.turn_queue import (
+    is_abandoned_poll,
+    refuse,
+    runs_without_client,
+)
 from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.base.record import is_long_poll, needs_slot, record_of
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
@@ -261,6 +265,8 @@ class Delivery:
         Raises `Unavailable` if the shard runs nowhere yet, so that `_retry` can try again.
         """
         if client.has_left and (record_of(scope).slot_request or not runs_without_client(scope)):
+            raise ClientLeftError
+        if is_abandoned_poll(scope, client):
             raise ClientLeftError
         if worker.router.is_parked(key):
             worker.shards.unknown.record_parked(key)

@@ -10,6 +10,9 @@ counted and watched only once it is *late*.
 A write runs although its client has left, as it does in any other server: the sender of a webhook
 or a beacon does not wait, and does not retry. But under lasting overload such writes would fill the
 memory, so they are dropped while the queue is *crowded*.
+
+A write without a body may instead be a poll, which would take an item for nobody. A poll's client
+waits for the response, so such a request is dropped if its client has *given up* on that.
 """
 
 import asyncio
@@ -46,6 +49,15 @@ _DROPPED: Final = "abandoned_write_dropped path=%r waiting=%d waiting_bytes=%d h
 def runs_without_client(scope: Scope) -> bool:
     """Whether it is a write. A declared poll is none, and could take a message for nobody."""
     return is_write(scope) and not is_long_poll(scope)
+
+
+def is_abandoned_poll(scope: Scope, client: Client) -> bool:
+    """Whether a write must not run; see the top of this file."""
+    return client.has_given_up and _has_no_body(scope)
+
+
+def _has_no_body(scope: Scope) -> bool:
+    return stated_length(scope) == 0
 
 
 class _Request(Waiter):
@@ -133,7 +145,7 @@ class TurnQueue:
         self._watch_if_droppable(request, client)
 
     def _watch_if_droppable(self, request: _Request, client: Client) -> None:
-        if request.watch is None and self._may_drop(request):
+        if request.watch is None and (self._may_drop(request) or _has_no_body(request.scope)):
             request.watch = asyncio.create_task(self._watch(request, client))
 
     def _may_drop(self, request: _Request) -> bool:
@@ -172,7 +184,9 @@ class TurnQueue:
             request.watch = None
 
     async def _watch(self, request: _Request, client: Client) -> None:
-        if await client.client_left() and self._may_drop(request):
+        if not await client.client_left():
+            return
+        if self._may_drop(request) or is_abandoned_poll(request.scope, client):
             if runs_without_client(request.scope):
                 self._report_overload(_DROPPED, request)
             self._refuse(request)
