@@ -18,11 +18,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.asgi.admission.client_watch import ClientWatch, has_small_body
-from shard_coordinator.asgi.admission.turn_queue import (
-    is_abandoned_poll,
-    refuse,
-    runs_without_client,
-)
+from shard_coordinator.asgi.admission.turn_queue import refuse, runs_without_client
 from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, prepend
 from shard_coordinator.asgi.base.record import is_long_poll, needs_slot, record_of
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
@@ -37,7 +33,7 @@ from shard_coordinator.asgi.forwarding import (
 from shard_coordinator.asgi.keys import ClientLeftError
 from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.link.scope_identity import NOT_SENT
-from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter, stated_length
+from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
 from shard_coordinator.asgi.worker.worker import Worker
@@ -266,8 +262,6 @@ class Delivery:
         """
         if client.has_left and (record_of(scope).slot_request or not runs_without_client(scope)):
             raise ClientLeftError
-        if is_abandoned_poll(scope, client):
-            raise ClientLeftError
         if worker.router.is_parked(key):
             worker.shards.unknown.record_parked(key)
             raise errors.ShardParked("the shard is parked")
@@ -326,7 +320,7 @@ def is_test_client(scope: Scope) -> bool:
 
 async def _prepare_for_slot(key: str | SessionId, scope: Scope, client: ClientWatch) -> None:
     """Let the request wait for a slot, which it should not hold while a small body arrives."""
-    if has_small_body(scope) and stated_length(scope):
+    if has_small_body(scope):
         await client.keep_body()
     record = record_of(scope)
     record.slot_request = SlotRequest(lease_now_s(), client)

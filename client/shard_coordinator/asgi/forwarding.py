@@ -52,7 +52,6 @@ _SCOPE_KEYS: Final = {
 }
 # Other extensions refer to files of the owner's machine or objects of the server.
 _EXTENSIONS: Final = {"websocket.http.response", "http.response.trailers", "tls"}
-_GAVE_UP: Final = "shard_coordinator.gave_up"  # in the disconnect that a watch has seen
 _DISCONNECTS: Final = {"http.disconnect", "websocket.disconnect"}
 _ABNORMAL_CLOSURE: Final = 1006
 _LAST_MESSAGES_S: Final = 1.0  # for the server to return what a closed WebSocket has left unread
@@ -281,9 +280,8 @@ class _Upload:
 
     async def _send_disconnect(self) -> None:
         if await self._client.client_left():
-            message = {"type": "http.disconnect", _GAVE_UP: self._client.has_given_up}
             with contextlib.suppress(OSError):
-                await self._channel.send(message)
+                await self._channel.send({"type": "http.disconnect"})
 
     async def _send_messages(self) -> None:
         try:
@@ -308,7 +306,6 @@ class ForwardedRequest:
         "_first",
         "_is_reading",
         "_limit",
-        "has_given_up",
         "key",
         "scope",
         "waited_s",
@@ -336,7 +333,7 @@ class ForwardedRequest:
         self._came_with_body: Final = first is not None
         self._disconnect: Message | None = None
         self.waited_s: Final = _restore_record(scope)
-        self._is_reading = self.has_given_up = False
+        self._is_reading = False
         self._limit: int | None = scope.pop(SENDER_LIMIT, None)
 
     @property
@@ -373,8 +370,9 @@ class ForwardedRequest:
     async def client_left(self) -> bool:
         """Wait until the client or its forwarder has left, before the application has begun."""
         self._channel.request_disconnect()
-        kind, message = await self._channel.get()
-        self.has_given_up = kind is Kind.MESSAGE and message.get(_GAVE_UP, False)
+        await self._channel.get()
+        if is_write(self.scope) and stated_length(self.scope) == 0:  # it may still run
+            self._first, self._disconnect = None, {"type": "http.disconnect"}
         return True
 
     def _request_messages(self) -> None:
@@ -386,11 +384,9 @@ class ForwardedRequest:
         """Return the client's next message. A disconnect replaces an empty body, as in uvicorn."""
         message = await self._next_message()
         if message["type"] == "http.request" and not message.get("body"):
-            following = self._channel.peek() or {}
-            has_left = following.get("type") == "http.disconnect"
-            # A write whose client never waited still runs, and may read its body.
-            is_wanted = is_write(self.scope) and not following.get(_GAVE_UP, True)
-            if has_left and not is_wanted and stated_length(self.scope) == 0:
+            following = self._channel.peek()
+            has_left = following is not None and following["type"] == "http.disconnect"
+            if has_left and stated_length(self.scope) == 0:
                 return await self._next_message()
         return message
 

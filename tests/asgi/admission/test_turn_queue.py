@@ -12,7 +12,7 @@ from starlette.requests import Request
 from yarl import URL
 
 from shard_coordinator.asgi import Sticky
-from shard_coordinator.asgi.admission import client_watch, turn_queue
+from shard_coordinator.asgi.admission import turn_queue
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
 from tests.waiting import PATIENCE_S, until
@@ -126,13 +126,32 @@ async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via,
 
 
 @each_entry
-@pytest.mark.parametrize(
-    "body", ["no length", "empty", "small", "chunked", "with slots", "key moves"]
-)
-async def test_a_write_whose_client_has_left_runs_with_its_body(
-    workers: WebWorkers, monkeypatch, bodies_read, via, body
+@pytest.mark.parametrize("body", ["no length", "empty"])
+async def test_a_write_without_a_body_runs_and_sees_that_its_client_has_left(
+    workers: WebWorkers, monkeypatch, via, body
 ):
-    monkeypatch.setattr(client_watch, "_WAITING_S", PATIENCE_S)
+    seen = []
+
+    async def check(request):
+        seen.append(await request.is_disconnected())
+        return b""
+
+    monkeypatch.setattr(Request, "body", check)
+    await start_both(workers)
+    with no_turns(workers["a"]) as queue:
+        await abandon_post(workers, body, via)
+        ((request,),) = queue._late.values()
+        await until(lambda: request.watch is None or request.watch.done())
+    await assert_soon(lambda: seen)
+    assert seen == [True]
+    assert not workers["a"].counts.errors
+
+
+@each_entry
+@pytest.mark.parametrize("body", ["small", "chunked", "with slots", "key moves"])
+async def test_a_write_whose_client_has_left_runs_with_its_body(
+    workers: WebWorkers, bodies_read, via, body
+):
     await start_both(workers, max_concurrent_requests=10 if body == "with slots" else None)
     with no_turns(workers["a"]):
         content = await abandon_post(workers, body, via)
@@ -142,22 +161,6 @@ async def test_a_write_whose_client_has_left_runs_with_its_body(
     await assert_soon(lambda: bodies_read)
     assert bodies_read == [content]
     assert not workers["a"].counts.errors
-
-
-@each_entry
-@pytest.mark.parametrize("body", [b"", b"paid"], ids=["poll", "webhook"])
-async def test_a_write_whose_client_has_given_up_runs_only_if_it_has_a_body(
-    workers: WebWorkers, monkeypatch, via, body
-):
-    monkeypatch.setattr(client_watch, "_WAITING_S", 0.0)
-    await start_both(workers)
-    with no_turns(workers["a"]) as queue:
-        request = post(workers, body, via)
-        await until(lambda: queue._late_count)
-        await abandon(workers, [request], via)
-        await assert_soon(lambda: queue._late_count == bool(body))
-    assert await workers.who_serves("/k/x", via=via) == "a"
-    assert workers.events.count("digest called") == bool(body)
 
 
 @each_entry

@@ -8,18 +8,15 @@ gunicorn takes that for a disconnect.
 """
 
 import asyncio
-import math
 from collections.abc import Awaitable
 from typing import Final
 
-from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator.asgi.base.messages import Message, Receive, Scope
 from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.servers.body_limit import may_exceed_limit, stated_length
 
 SMALL_BODY_BYTES: Final = 64 * 1024
-_WAITING_S: Final = 1.0  # a client that is watched for so long wants its response
 
 
 def has_small_body(scope: Scope) -> bool:
@@ -42,9 +39,7 @@ class ClientWatch:
     _body: bytearray | None = None  # read, and not yet received
     read_bytes = 0
     _has_more = True
-    _keeps_body = False
-    _watched_at = math.inf  # when the wait for the disconnect began
-    has_given_up = False
+    _awaits_disconnect = False
     _end: Message | Exception | None = None  # a disconnect, or the error of an outer middleware
     _reader: asyncio.Task[None] | None = None
     _changed: asyncio.Event  # with `_reader`
@@ -60,10 +55,11 @@ class ClientWatch:
 
     async def keep_body(self) -> None:
         """See `Client`."""
-        self._keeps_body = True
-        if self._reader is not None or not self._has_more:
+        length = stated_length(self._scope)
+        # An empty body would only hide the disconnect from `is_disconnected()`.
+        if length == 0 or self._reader is not None or not self._has_more:
             return
-        if has_small_body(self._scope):
+        if length is not None and _may_read_ahead(self._scope, length):
             await self._read_body()  # a task could begin after the disconnect
         else:
             self._start_reader()
@@ -76,8 +72,8 @@ class ClientWatch:
 
     def start(self) -> None:
         """Read in the background until the disconnect, if the body allows that."""
-        if self._watched_at == math.inf:
-            self._watched_at = lease_now_s()
+        if not self._awaits_disconnect:
+            self._awaits_disconnect = True
             self._start_reader()
 
     async def client_left(self) -> bool:
@@ -107,9 +103,8 @@ class ClientWatch:
 
     async def _read_ahead(self) -> None:
         await self._read_body()
-        if self._watched_at < math.inf and self._can_read:
+        if self._awaits_disconnect and self._can_read:
             await self._read()
-            self.has_given_up = self.has_left and lease_now_s() >= self._watched_at + _WAITING_S
 
     async def _read(self) -> None:
         message = await outcome_of(self._receive)
@@ -137,8 +132,7 @@ class ClientWatch:
             await self._changed.wait()
         body, self._body = self._body, None
         # As in uvicorn, a disconnect replaces an empty body, so that `is_disconnected()` sees it.
-        is_replaced = self.has_given_up if self._keeps_body else self.has_left
-        if body or (body is not None and not is_replaced):
+        if body or (body is not None and not self.has_left):
             return {"type": "http.request", "body": bytes(body), "more_body": self._has_more}
         if isinstance(end := self._end, Exception):
             self._end = None

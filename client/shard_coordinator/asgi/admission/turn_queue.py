@@ -10,9 +10,6 @@ counted and watched only once it is *late*.
 A write runs although its client has left, as it does in any other server: the sender of a webhook
 or a beacon does not wait, and does not retry. But under lasting overload such writes would fill the
 memory, so they are dropped while the queue is *crowded*.
-
-A write without a body may instead be a poll, which would take an item for nobody. A poll's client
-waits for the response, so such a request is dropped if its client has *given up* on that.
 """
 
 import asyncio
@@ -49,15 +46,6 @@ _DROPPED: Final = "abandoned_write_dropped path=%r waiting=%d waiting_bytes=%d h
 def runs_without_client(scope: Scope) -> bool:
     """Whether it is a write. A declared poll is none, and could take a message for nobody."""
     return is_write(scope) and not is_long_poll(scope)
-
-
-def is_abandoned_poll(scope: Scope, client: Client) -> bool:
-    """Whether a write must not run; see the top of this file."""
-    return client.has_given_up and _has_no_body(scope)
-
-
-def _has_no_body(scope: Scope) -> bool:
-    return stated_length(scope) == 0
 
 
 class _Request(Waiter):
@@ -142,10 +130,10 @@ class TurnQueue:
         elif length is None:
             record_of(request.scope).on_body_read = partial(self._count_read_body, request, client)
             self._count_read_body(request, client)
-        self._watch_if_droppable(request, client)
+        self._watch_if_needed(request, client)
 
-    def _watch_if_droppable(self, request: _Request, client: Client) -> None:
-        if request.watch is None and (self._may_drop(request) or _has_no_body(request.scope)):
+    def _watch_if_needed(self, request: _Request, client: Client) -> None:
+        if request.watch is None and (self._may_drop(request) or _needs_hang_up(request, client)):
             request.watch = asyncio.create_task(self._watch(request, client))
 
     def _may_drop(self, request: _Request) -> bool:
@@ -158,7 +146,7 @@ class TurnQueue:
         read_bytes = client.read_bytes or 0
         is_large = read_bytes > SMALL_BODY_BYTES
         self._set_size(request, body_bytes=_BUFFERED_BYTES if is_large else read_bytes)
-        self._watch_if_droppable(request, client)
+        self._watch_if_needed(request, client)
         self._schedule_check()
 
     def _set_size(self, request: _Request, *, body_bytes: float) -> None:
@@ -184,9 +172,7 @@ class TurnQueue:
             request.watch = None
 
     async def _watch(self, request: _Request, client: Client) -> None:
-        if not await client.client_left():
-            return
-        if self._may_drop(request) or is_abandoned_poll(request.scope, client):
+        if await client.client_left() and self._may_drop(request):
             if runs_without_client(request.scope):
                 self._report_overload(_DROPPED, request)
             self._refuse(request)
@@ -206,6 +192,11 @@ class TurnQueue:
         self._remove_late(request)
         record_of(request.scope).is_refused = True
         request.dismiss()
+
+
+def _needs_hang_up(write: _Request, client: Client) -> bool:
+    """Whether it may be a forwarded poll, which sees only a hang-up that is already here."""
+    return client.read_bytes is None and stated_length(write.scope) == 0
 
 
 async def refuse(app: App, scope: Scope, send: Send) -> None:

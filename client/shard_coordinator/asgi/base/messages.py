@@ -27,10 +27,6 @@ class Client(Protocol):
     def read_bytes(self) -> int | None:
         """How much of the body was read in advance. None if another worker does that."""
 
-    @property
-    def has_given_up(self) -> bool:
-        """Whether `client_left` has seen it wait for a response, and leave only then."""
-
     async def keep_body(self) -> None:
         """Let a small body outlast a disconnect. This waits only for one of a stated length."""
 
