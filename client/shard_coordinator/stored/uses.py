@@ -52,7 +52,7 @@ class KeyUse(Struct, Generic[E], eq=False):
     has_blocks: bool = False  # of `transaction`
     is_copy_changed: Callable[[Any], bool] | None = None  # `DeadCopy.is_changed` of its last block
     open_blocks: int = 0  # that have got their copy, and have not ended
-    has_last_block_failed: bool = False
+    has_last_block_failed: bool = False  # outside the request's task, so its error may arrive late
 
     @property
     def has_only_blocks(self) -> bool:

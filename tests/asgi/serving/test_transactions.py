@@ -9,7 +9,7 @@ from typing import Annotated
 
 import litestar
 import pytest
-from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, Response, WebSocket
+from fastapi import BackgroundTasks, Depends, FastAPI, HTTPException, Request, WebSocket
 from fastapi.responses import StreamingResponse
 
 from shard_coordinator import Executor, SqlStore, Stored
@@ -142,11 +142,13 @@ async def test_no_success_follows_a_block_that_fails_while_middleware_has_the_re
 ):
     app = FastAPI()
 
-    @app.middleware("http")
-    async def log_body(request, call_next):
-        body = [part async for part in (await call_next(request)).body_iterator]
-        await asyncio.sleep(1)
-        return Response(b"".join(body))
+    async def delaying(scope, receive, send):
+        messages = asyncio.Queue()
+        inner = asyncio.create_task(app(scope, receive, messages.put))
+        await asyncio.wait([inner])
+        while not messages.empty():
+            await send(messages.get_nowait())
+        await inner
 
     @app.post("/")
     async def handler(counter: Annotated[dict, Depends(atomic)], background: BackgroundTasks):
@@ -157,7 +159,7 @@ async def test_no_success_follows_a_block_that_fails_while_middleware_has_the_re
     async def fail(_):
         raise OSError
 
-    calling = asyncio.create_task(service.call_app(app))
+    calling = asyncio.create_task(service.call_app(delaying))
     await asyncio.sleep(0.5)
     await service.call(add)
     assert (await calling).status == (503 if has_conflict else None)
@@ -187,10 +189,12 @@ async def test_a_response_does_not_wait_for_the_block_of_a_task(service, layers)
     assert (reply.status, reply.took_s < 2, service.database.counts()) == (200, True, {"k": 1})
 
 
-async def test_a_response_after_its_block_does_not_wait_for_background_tasks(service):
+@pytest.mark.parametrize("status", [None, 402])
+async def test_a_response_after_its_block_does_not_wait_for_background_tasks(service, status):
     async def handler(request: Request, background: BackgroundTasks):
         background.add_task(asyncio.sleep, 60)
-        await adding()(request)
+        with contextlib.suppress(HTTPException):
+            await adding(0, status)(request)
 
     assert (await service.call(handler)).took_s < 1
 

@@ -182,8 +182,10 @@ class Block:
         """Drop the copy, and let the next block begin."""
         self.draft = None
         if self._has_copied:
-            self._use.open_blocks -= 1
-            self._use.has_last_block_failed = not self._is_committed
+            use = self._use
+            use.open_blocks -= 1
+            is_in_request = use.request_state is not None and self.opener is use.task
+            use.has_last_block_failed = not (self._is_committed or is_in_request)
         self._release_turn()
         check_copy_soon(self._use)
         if self._was_delaying and self._use.task is not None:
