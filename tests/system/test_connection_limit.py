@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import re
+import time
 
 import aiohttp
 import pytest
@@ -13,6 +14,7 @@ from tests.waiting import until
 
 CONNECTIONS = 300
 EXECUTORS = 200
+PATIENT_POLICY = {"lease_ttl_s": 120, "heartbeat_interval_s": 5}
 
 
 async def count_polls(url):
@@ -64,11 +66,17 @@ async def test_long_polls_leave_a_full_leader(tmp_path, processes):
 async def test_operators_reach_nodes_that_the_fleet_fills(
     tmp_path, processes, executor_count, fits_two_nodes
 ):
-    nodes = Nodes(tmp_path, processes, extra_settings="[limits]\nconnections = 128\n")
-    states = set()
+    """The policy is patient, because all executors share one process, which may get little CPU.
 
-    async def assert_nodes_respond_for_a_lease():
-        for _ in range(20):
+    A full node closes a new connection that stays silent for a second. Connecting again then takes
+    more of the process's time, and a heartbeat may need many attempts.
+    """
+    nodes = Nodes(tmp_path, processes, extra_settings="[limits]\nconnections = 128\n")
+    states, leases = set(), []
+
+    async def assert_nodes_keep_responding():
+        ends_at = time.monotonic() + 2 * PATIENT_POLICY["heartbeat_interval_s"]
+        while time.monotonic() < ends_at:
             await asyncio.sleep(0.5)
             for name in nodes.running:
                 async with aiohttp.request("GET", f"{nodes.api_urls[name]}/metrics") as response:
@@ -77,14 +85,18 @@ async def test_operators_reach_nodes_that_the_fleet_fills(
     async with contextlib.AsyncExitStack() as stack:
         stack.push_async_callback(nodes.close_connections)
         await nodes.start_all()
-        await nodes.request_leader("PUT", "/v1/namespaces/jobs", {"kind": "open"})
+        namespace = {"kind": "open", "policy": PATIENT_POLICY}
+        await nodes.request_leader("PUT", "/v1/namespaces/jobs", namespace)
         callbacks = {"on_start": do_nothing, "on_stop": do_nothing, "on_lease": states.add}
         for number in range(executor_count):
             executor = Executor(nodes.urls, namespace="jobs", name=f"e{number}", **callbacks)
             await stack.enter_async_context(executor)
-        await assert_nodes_respond_for_a_lease()
+            leases.append(executor._components.runner.lease)
+        await assert_nodes_keep_responding()
         if fits_two_nodes:
             await nodes.kill(await nodes.wait_for_leader())
             await nodes.wait_for_leader()
-            await assert_nodes_respond_for_a_lease()
+            latest = max(lease.act_until for lease in leases)
+            await assert_nodes_keep_responding()
+            await until(lambda: all(one.act_until > latest for one in leases), within_s=60)
         assert LeaseState.LOST not in states
