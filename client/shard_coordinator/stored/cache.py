@@ -251,6 +251,14 @@ class Cache:
         entry = run.entries.get(key)
         if entry is None or entry.awaits_trial or self.saver.is_overdue(entry):
             return  # `begin` loads it, waits or refuses
+        try:
+            await self._refresh(entry)
+        except Exception as error:
+            if isinstance(error, Unavailable) or entry.phase is Phase.ENDED:
+                raise
+            raise Unavailable(f"key {key!r} could not be read again") from error
+
+    async def _refresh(self, entry: Entry) -> None:
         deadline = self.loop.time() + self.limits.timeout_s
         if entry.pending is not None:
             if await self.saver.wait_for_pending(entry) is TIMED_OUT:

@@ -25,6 +25,10 @@ async def after(delay_s, call):
     return await call
 
 
+async def ping():
+    pass
+
+
 def showing(status):
     async def handler(request: Request):
         await asyncio.sleep(WRITE_S)
@@ -153,11 +157,11 @@ async def test_reads_that_wait_for_a_write_leave_the_slots_to_other_keys(has_gen
     async with service_of(has_generator=has_generator) as service:
         shards = service.shards
         shards.slots = Slots(1, 30, shards.turn_queue, shards.counts)
-        await service.call(lambda: 1, "GET", "other")
+        await service.call(ping, "GET", "other")
         service.database.is_down = True
         waiting = service.call(use_cart), after(1, service.call(use_cart, "GET"))
         *_, other = await asyncio.gather(
-            *waiting, after(2, service.call(lambda: 1, "GET", "other"))
+            *waiting, after(2, service.call(ping, "GET", "other"))
         )
     assert (other.status, other.took_s < 0.5) == (200, True)
 
@@ -220,6 +224,18 @@ async def test_a_block_that_cannot_begin_in_an_outage_gets_503(service, outage_s
     )
     service.database.refused.clear()
     assert [(reply.status, reply.error) for reply in replies] == [(503, None)] * 2
+
+
+async def test_a_block_whose_key_cannot_be_read_again_gets_503(service, monkeypatch):
+    async def add_order(request: Request):
+        async with service.store.use(request.state.shard, "order-k") as order:
+            order.value["count"] += 1
+
+    monkeypatch.setattr(OpenShard, "is_home_of", lambda _run, key: key == "k")
+    await service.call(add_order)
+    service.database.is_down = True
+    reply = await service.call(add_order)
+    assert (reply.status, reply.error) == (503, None)
 
 
 # Refusals
