@@ -148,7 +148,7 @@ class Delivery:
             worker.counts.forwarded += 1
             return
         worker.counts.local += 1
-        receive = prepend(first, receive)
+        receive = prepend(client.replay(first), receive)
         if isinstance(destination, Shard):
             await worker.shards.serve(destination, self._app, scope, receive, send)
         else:

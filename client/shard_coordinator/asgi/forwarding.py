@@ -147,7 +147,7 @@ async def forward(
     Raises `Misdirected` only if the application never saw the request. Nothing has then been read
     or sent, so the request can be retried.
     """
-    channel = link.open((key, _scope_for_link(scope), first))
+    channel = link.open((key, _scope_for_link(scope), client.replay(first)))
     channel.key = key
     try:
         is_plain = scope["type"] == "http" and not is_long_poll(scope) and set_limit is None

@@ -126,7 +126,7 @@ async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via,
 
 
 @each_entry
-@pytest.mark.parametrize("body", ["no length", "empty"])
+@pytest.mark.parametrize("body", ["no length", "empty", "empty, and key moves"])
 async def test_a_write_without_a_body_runs_and_sees_that_its_client_has_left(
     workers: WebWorkers, monkeypatch, via, body
 ):
@@ -139,9 +139,12 @@ async def test_a_write_without_a_body_runs_and_sees_that_its_client_has_left(
     monkeypatch.setattr(Request, "body", check)
     await start_both(workers)
     with no_turns(workers["a"]) as queue:
-        await abandon_post(workers, body, via)
+        await abandon_post(workers, body.partition(",")[0], via)
         ((request,),) = queue._late.values()
         await until(lambda: request.watch is None or request.watch.done())
+        if "key moves" in body:
+            await workers.begin_handoff("x", to="b")
+            await until(lambda: workers["b"].executor.owned("x"))
     await assert_soon(lambda: seen)
     assert seen == [True]
     assert not workers["a"].counts.errors

@@ -160,9 +160,7 @@ async def test_reads_that_wait_for_a_write_leave_the_slots_to_other_keys(has_gen
         await service.call(ping, "GET", "other")
         service.database.is_down = True
         waiting = service.call(use_cart), after(1, service.call(use_cart, "GET"))
-        *_, other = await asyncio.gather(
-            *waiting, after(2, service.call(ping, "GET", "other"))
-        )
+        *_, other = await asyncio.gather(*waiting, after(2, service.call(ping, "GET", "other")))
     assert (other.status, other.took_s < 0.5) == (200, True)
 
 

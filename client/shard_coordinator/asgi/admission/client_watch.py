@@ -70,6 +70,12 @@ class ClientWatch:
             await self._read_body()
         return await self.receive()
 
+    def replay(self, first: Message | None) -> Message | None:
+        """Return the result of `receive_small_body`, or a later disconnect if that was empty."""
+        if self.has_left and first is not None and not first.get("body"):
+            return {"type": "http.disconnect"}
+        return first
+
     def start(self) -> None:
         """Read in the background until the disconnect, if the body allows that."""
         if not self._awaits_disconnect:
