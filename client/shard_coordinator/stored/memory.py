@@ -147,7 +147,8 @@ class Memory:
         while self._unsearched and self._search_budget > 0:
             entry, _ = self._unsearched.popitem()
             if self._is_unused(entry) and not self.saver.is_watched(entry):
-                self.saver.check(entry)
+                if not _is_unchanged(entry):
+                    self.saver.check(entry)
                 self._search_budget -= _SEARCH_BYTES_PER_KEY + entry.size
 
     async def _drop(self) -> None:
@@ -195,6 +196,14 @@ class Memory:
             self.end_if_empty(run, _LINGER_S)
         elif not run.entries and not run.shard.activity.is_kept():
             run.shard.finish()
+
+
+def _is_unchanged(entry: Entry) -> bool:
+    """Compare without charging the shard, which costs more than a small value's snapshot."""
+    try:
+        return entry.snapshot() == entry.saved
+    except Exception:  # noqa: BLE001 - `Saver.check` reports it
+        return False
 
 
 class SnapshotPacer:
