@@ -120,9 +120,22 @@ async def atomic(request: Request):
         yield counter
 
 
+async def test_a_response_from_inside_a_block_fails(service):
+    async def handler(counter: Annotated[dict, Depends(atomic)], background: BackgroundTasks):
+        counter["count"] += 1
+        background.add_task(mails.append, "confirmed")
+
+    mails = []
+    reply = await service.call(handler)
+    await asyncio.sleep(2)
+    assert (reply.status, service.database.counts(), mails) == (None, {}, [])
+    assert 'scope="function"' in str(reply.error)
+
+
 @pytest.mark.parametrize("has_conflict", [False, True])
-@pytest.mark.parametrize("layers", [0, 1, 2])
-@pytest.mark.parametrize("scope", ["function", "request"])
+@pytest.mark.parametrize(
+    ("scope", "layers"), [("function", 0), ("function", 1), ("request", 1), ("request", 2)]
+)
 async def test_a_success_follows_the_commit_of_a_dependency(service, scope, layers, has_conflict):
     async def handler(counter: Annotated[dict, Depends(atomic, scope=scope)]):
         counter["count"] += 10

@@ -5,12 +5,13 @@ comes before each message that tells the client of the result: the start of the 
 end. If the length is known, the start is kept until the first part of the body. An ordinary
 response is thus delayed once, and not by a second write for the changes of other requests.
 
-A transaction may be open when a success ends. If FastAPI runs it as a dependency, it commits only
-after that message, and can still fail. If it is in a task that the handler has left behind, it does
-not concern the response. Its task does not tell which, because middleware runs dependencies in
-tasks of its own. But a dependency always ends, or raises, before the application returns. So the
-end of the response is *held* until then, while the application goes on as if it had been sent. It
-is also held after a failed block, because middleware may have delayed the message meanwhile.
+A response that is sent from inside a transaction fails, because its background tasks would run
+before the commit. A transaction may also be open in another task or thread when a success ends. It
+may be a FastAPI dependency, which middleware runs in a task of its own, and which can still fail.
+Or the handler may have left that task behind, and it does not concern the response. Only a
+dependency always ends before the application returns. So the end of the response is *held* until
+then, while the application goes on. It is also held after a failed block, whose error may still be
+on its way.
 
 The response to a read may show a change for whose save someone else waits. A client whose write has
 timed out would find its change, and rely on it. So the read waits for that save too, once, before
