@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
@@ -74,7 +75,8 @@ class Pair:
         async def record(message):
             self.received.append(message)
 
-        return asyncio.create_task(forward(self.caller, key, POST, None, record, first=None))
+        client = ClientWatch(POST, asyncio.Event().wait)
+        return asyncio.create_task(forward(self.caller, key, POST, client, record, first=None))
 
     def cancel_handlers(self):
         for task in self.tasks:

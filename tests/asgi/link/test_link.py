@@ -18,6 +18,7 @@ import msgspec
 import pytest
 import uvloop
 
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import forward
 from shard_coordinator.asgi.link import channels as channels_module
 from shard_coordinator.asgi.link import peers, server, unix, wire
@@ -103,7 +104,9 @@ async def test_only_a_whole_small_response_takes_one_frame(messages, kinds):
     async with asyncio.TaskGroup() as tasks:
         owner = Link(send_to_caller, lambda channel, _: tasks.create_task(respond(channel)))
         caller = Link(owner.receive)
-        await forward(caller, "x", {"type": "http"}, None, record, first=None)
+        scope = {"type": "http"}
+        client = ClientWatch(scope, asyncio.Event().wait)
+        await forward(caller, "x", scope, client, record, first=None)
     assert sent == kinds
     assert received == [message for message in messages if message != "pause"]
     assert caller.channels == owner.channels == {}
