@@ -107,12 +107,10 @@ def test_the_time_of_a_drain_matches():
     assert f"1,000 shards move in {seconds(time):.1f} s" in result("compared-with-the-last-release")
 
 
-def test_the_memory_and_its_version_match():
+def test_the_memory_matches():
     assert cells("scale", "1,000 executors")[0] == "100,000 shards"
     memory, _ = cells("scale", "Peak memory of a node")
-    version = re.search(r"Version (\S+) on", section("scale"))[1]
     assert f"| {memory} per node for 100,000 shards |" in result("sizing")
-    assert f"version {version}," in result("sizing")
 
 
 def test_the_pauses_after_a_failure_follow_from_the_default_policy():

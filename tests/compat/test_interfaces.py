@@ -99,7 +99,7 @@ def current_log_events(modules):
 
 def test_log_events_and_their_keys_are_still_in_the_source(recorded, current_log_events):
     missing = {entry.split()[0] for entry in set(recorded["log_events"]) - current_log_events}
-    assert missing == {"command_still_stopping"}  # balancing now ends such a command
+    assert missing == set()
 
 
 def test_entry_points_and_their_released_targets_resolve(recorded):
