@@ -106,7 +106,7 @@ class Connection(abc.ABC):
     durable = "1 = 1"
     """A true condition that each write must have. It makes the commit wait for the disk."""
     unsafe_settings: tuple[str, ...] = ()
-    """Those with which a crash loses commits, and which this session cannot change."""
+    """The server's settings that let a crash lose commits, and that a connection cannot change."""
 
     @abc.abstractmethod
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
