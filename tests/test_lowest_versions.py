@@ -68,6 +68,15 @@ def test_the_tests_pass_with_the_lowest_versions(environ, tests):
     assert result.returncode == 0, result.stdout + result.stderr
 
 
+def test_the_lowest_versions_admit_the_libraries_of_the_recipes():
+    extras = [f"--extra={extra}" for extra in (*EXTRAS, "recipes")]
+    command = [sys.executable, "-m", "uv", "pip", "compile", "--python", sys.executable, *extras]
+    result = subprocess.run(
+        [*command, "pyproject.toml"], cwd=ROOT, capture_output=True, text=True, check=False
+    )
+    assert result.returncode == 0, result.stderr
+
+
 def test_the_demo_finds_no_fault_with_the_lowest_versions(environ, tmp_path):
     program = Path(sys.executable).with_name("shard-coordinator")
     command = [program, "demo", "--seconds=40", "--json"]
