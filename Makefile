@@ -1,4 +1,4 @@
-# Every target sets itself up: a fresh machine needs only Python >= 3.11 with venv.
+# Every target sets itself up: a fresh machine needs only Python >= 3.14 with venv.
 PYTHON ?= python3
 VENV   := .venv
 BIN    := $(VENV)/bin
@@ -7,7 +7,8 @@ TEST_SEED ?= 0
 PYTHONHASHSEED ?= $(TEST_SEED)
 SEEDED := env TEST_SEED=$(TEST_SEED) PYTHONHASHSEED=$(PYTHONHASHSEED)
 PYTEST := $(SEEDED) $(BIN)/python -m pytest
-INSTALL := $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
+CHECK_VERSION := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "%s is Python %s. Delete $(VENV), and run make with PYTHON=python3.14 or newer." % (sys.executable, sys.version.split()[0]))'
+INSTALL := $(BIN)/python $(CHECK_VERSION) && $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
 FETCH_NPM := .ci/fetch-npm-file.sh $(VENV)
 # `pip install .` replaces the editable install with a copy, and later edits would then have no effect.
 IMPORTS_A_COPY := $(BIN)/python -I -c 'import importlib.util, os, sys; kit = importlib.util.find_spec("shard_coordinator"); \
@@ -31,7 +32,7 @@ setup: $(VENV)/.done ## create .venv and install the development dependencies
 	@$(KEEP_EDITABLE)
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11) and "Python 3.11 or newer is needed, this is " + sys.version.split()[0])'
+	@$(PYTHON) $(CHECK_VERSION)
 	@$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.done: pyproject.toml | $(BIN)/python
@@ -85,7 +86,7 @@ test-all: setup-extras ## run every check, except those that have passed on this
 	for part in $(PARTS); do test -e $(PASSED)/$$part && echo "passed  $$part" || echo "FAILED  $$part"; done; \
 	exit $$status
 
-# Only this part gets the newest Python. The recipes' older libraries do not run on it.
+# Only this part gets the newest Python. atheris has no build for it.
 $(PASSED)/test-python:
 	@$(MAKE) test-python PYTHON="$(or $(NEWEST_PYTHON),$(PYTHON))"
 	@mkdir -p $(@D) && touch $@
@@ -110,7 +111,7 @@ test-wheel: setup ## install and run the wheel with the lowest and highest allow
 	@$(BIN)/python -m tests.wheel
 
 test-python: FOLDER = build/python$(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())')
-test-python: ## run the kit's quick tests on another Python (PYTHON=python3.14; ARGS="-m 'not slow'" adds the long ones)
+test-python: ## run the kit's quick tests on another Python (PYTHON=python3.15; ARGS="-m 'not slow'" adds the long ones)
 	@$(call environment,$(FOLDER)) '.[server,cli,dev]'
 	@$(FOLDER)/bin/python -m pytest -o 'testpaths=tests/client tests/asgi' -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
 
@@ -138,12 +139,12 @@ format: setup ## format the code and apply ruff's fixes
 
 browser: setup ## test the dashboard, cookies and CORS, and write screenshots/ (needs chromium; accessibility checks need npm)
 	@$(INSTALL) '.[browser]'
-	@$(FETCH_NPM) axe-core@4.10.2 axe.min.js || echo "npm could not fetch axe-core, so accessibility is not checked." >&2
+	@$(FETCH_NPM) axe-core@4.14.2 axe.min.js || echo "npm could not fetch axe-core, so accessibility is not checked." >&2
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
 docs: setup ## build the manual as a searchable site in build/site (ARGS=serve shows it; diagrams need npm)
 	@$(INSTALL) '.[docs]'
-	@$(FETCH_NPM) @mermaid-js/tiny@11.17.1 dist/mermaid.tiny.js || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
+	@$(FETCH_NPM) @mermaid-js/tiny@12.4.0 dist/mermaid.tiny.js || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --config-file docs/site/mkdocs.yml
 
 bench: setup ## run the benchmarks (two to three hours) and update bench/README.md (ARGS=--quick: small sizes)
@@ -156,7 +157,7 @@ fuzz: setup ## run coverage-guided fuzzing for five minutes (ARGS="--seconds N -
 
 lock: setup ## write the server's pinned dependencies and their hashes to configs/requirements.lock
 	@$(INSTALL) '.[audit]'
-	@$(BIN)/uv pip compile --quiet --no-header --universal --generate-hashes --python-version 3.11 --index-url https://pypi.org/simple \
+	@$(BIN)/uv pip compile --quiet --no-header --universal --generate-hashes --python-version 3.14 --index-url https://pypi.org/simple \
 	  --extra server --extra cli --output-file configs/requirements.lock pyproject.toml $(ARGS)
 
 audit: setup ## run security lint rules, and check the lock file against pyproject.toml and known vulnerabilities (uses pypi.org)

@@ -172,8 +172,9 @@ def test_every_make_target_that_the_readme_names_exists():
 
 def test_the_readme_names_the_python_that_the_package_asks_for():
     package = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    assert package["requires-python"] == ">=3.11"
-    assert "Python ≥ 3.11" in README
+    version = (ROOT / ".python-version").read_text().strip()
+    assert package["requires-python"] == f">={version}"
+    assert f"Python ≥ {version}" in README
 
 
 def test_every_command_of_the_installation_page_covers_the_first_example():

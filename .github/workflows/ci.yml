@@ -16,7 +16,7 @@ jobs:
     # .ci/run needs Debian and root. The partition tests create network namespaces, which needs
     # --privileged. --init reaps the processes that the crash tests leave without a parent.
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

@@ -22,7 +22,7 @@ jobs:
           - slow-client slow-core slow-fleet slow-planted slow-rest
           - slow-system
     container:
-      image: python:3.11-bookworm
+      image: python:3.14-bookworm
       options: --privileged --init
     steps:
       - uses: actions/checkout@v4

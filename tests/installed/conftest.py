@@ -13,7 +13,7 @@ import pytest
 from tests.installed.debian import BootedDebian, booted, build_debian, copy_checkout, run
 from tests.system.doc_scripts import documented_script
 
-BASE_IMAGE = "docker.io/library/python:3.13-slim"
+BASE_IMAGE = "docker.io/library/python:3.14-slim"
 
 
 @pytest.fixture(scope="package")
