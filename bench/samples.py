@@ -31,7 +31,7 @@ class Samples:
         self._values[row, column] = []
         self._texts[row, column] = text
 
-    def update(self, other: "Samples") -> None:
+    def update(self, other: Samples) -> None:
         """Take over the cells and notes of `other`."""
         self.notes += other.notes
         self._values |= other._values

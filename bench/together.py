@@ -5,13 +5,10 @@ import asyncio
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 from bench.cli import create_round_folder, positive_int, print_log_tails
 from tests.rig.results import print_progress
-
-Run = TypeVar("Run")
-Outcome = TypeVar("Outcome")
 
 START_GAP_S: Final = 8.0
 """Starting a fleet takes far more CPU than running it, so no two are started at once."""
@@ -23,7 +20,7 @@ def add_at_once_option(parser: argparse.ArgumentParser, default: int) -> None:
     parser.add_argument("--at-once", type=positive_int, default=default, metavar="N", help=text)
 
 
-async def run_together(
+async def run_together[Run, Outcome](
     root: Path,
     runs: Sequence[Run],
     play: Callable[[Path, Run], Awaitable[Outcome]],

@@ -7,7 +7,6 @@ EXPECTED = {
     "the fast path is off: --public-aiohttp": "`make test` runs it with the fast path",
     "cannot create a PID namespace": "a container may forbid it",
     "cannot create a cgroup with a memory limit": "a container may forbid it",
-    "needs Python 3.12": "`make test-python` runs it",
     "the user nobody cannot run this checkout": "the checkout may be in root's home folder",
 }
 """The start of each message, and why the skip is acceptable."""

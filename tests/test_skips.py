@@ -17,7 +17,7 @@ IN_TEST = "def test_it(): pytest.skip({!r})"
     [
         (IN_TEST.format("needs nginx"), False, True),
         (IN_TEST.format("needs nginx"), True, False),
-        (IN_TEST.format("needs Python 3.12"), True, True),
+        (IN_TEST.format("cannot create a PID namespace"), True, True),
         ("@pytest.mark.skip(reason='later')\ndef test_it(): pass", True, False),
         ("pytest.importorskip('no_such_module')", True, False),
     ],

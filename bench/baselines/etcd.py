@@ -34,7 +34,7 @@ class Entry:
     revision: int
 
     @classmethod
-    def parse(cls, key_value: dict[str, str]) -> "Entry":
+    def parse(cls, key_value: dict[str, str]) -> Entry:
         """Decode a key-value object from a response of the gateway."""
         key = base64.b64decode(key_value["key"]).decode()
         value = base64.b64decode(key_value["value"]).decode()

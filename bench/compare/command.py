@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from pathlib import Path
 from statistics import median
-from typing import Final, TypeVar
+from typing import Final
 
 from bench.cli import (
     Result,
@@ -46,11 +46,8 @@ PARTS: Final = ("requests", "drain", "second-worker")
 """The default parts. Every release has what they need."""
 MIDDLEWARE_TURNS: Final = 5
 
-Side = TypeVar("Side")
-Value = TypeVar("Value")
 
-
-async def take_turns(
+async def take_turns[Side, Value](
     measure: Callable[[Side], Awaitable[Value]], now: Side, before: Side, number: int
 ) -> tuple[Value, Value]:
     """Measure both sides. Each goes first in every other pair of turns."""

@@ -5,17 +5,17 @@ from collections.abc import Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from itertools import pairwise
 from math import fsum
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from bench.day.recording import DAY_S, SAMPLE_S, WARM_UP_S, Loads
-
-Owner = TypeVar("Owner", bound=Hashable)
 
 PAUSE_S: Final = 1.0
 """For how long `Score.paused_ratio` takes a moved shard to serve nothing."""
 
 
-def demand_by_owner(loads: Loads, owners: Mapping[str, Owner]) -> dict[Owner, float]:
+def demand_by_owner[Owner: Hashable](
+    loads: Loads, owners: Mapping[str, Owner]
+) -> dict[Owner, float]:
     """Sum the loads of each executor that has shards."""
     demand: dict[Owner, float] = defaultdict(float)
     for key, load in loads.items():
@@ -23,7 +23,7 @@ def demand_by_owner(loads: Loads, owners: Mapping[str, Owner]) -> dict[Owner, fl
     return demand
 
 
-def served_loads(loads: Loads, owners: Mapping[str, Owner]) -> Loads:
+def served_loads[Owner: Hashable](loads: Loads, owners: Mapping[str, Owner]) -> Loads:
     """The loads that executors with a capacity of 1 measure. They cannot see unmet demand."""
     demand = demand_by_owner(loads, owners)
     return {key: load / max(1.0, demand[owners[key]]) for key, load in loads.items()}
@@ -42,7 +42,7 @@ class Moment(NamedTuple):
     """The demand on full executors, apart from the heaviest shard of each."""
 
 
-def judge(loads: Loads, owners: Mapping[str, Owner]) -> Moment:
+def judge[Owner: Hashable](loads: Loads, owners: Mapping[str, Owner]) -> Moment:
     held: dict[Owner, list[float]] = defaultdict(list)
     for key, load in loads.items():
         held[owners[key]].append(load)

@@ -18,7 +18,7 @@ ROUND_TRIP_S: Final = 0.0005
 class Worker:
     """Does one job at a time. Tenants with a due job take turns, as tasks on an event loop do."""
 
-    def __init__(self, fleet: "Fleet", started_at: float = 0.0) -> None:
+    def __init__(self, fleet: Fleet, started_at: float = 0.0) -> None:
         self.slowdown = 1.0
         self.lost_at = NEVER
         self._fleet = fleet

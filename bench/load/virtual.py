@@ -9,7 +9,7 @@ import itertools
 import random
 from collections import defaultdict
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from msgspec.structs import replace
 
@@ -21,7 +21,6 @@ from shard_coordinator.wire.protocol import ProcessSignals
 from tests.fleet.harness import RepeatableLoop
 
 NAMESPACE: Final = "jobs"
-T = TypeVar("T")
 
 
 class ModelRecorder(LoadRecorder):
@@ -32,7 +31,7 @@ class ModelRecorder(LoadRecorder):
         self._worker, self._jobs, self._now = worker, jobs, now
         self._earlier = self._latest = (now() - 1.0, 0.0)  # a time, and the busy time until then
 
-    def measure(self, _shard: object, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    def measure[T](self, _shard: object, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         return work
 
     def take(self, _namespace: str) -> dict[str, float]:

@@ -62,7 +62,7 @@ class Progress:
         return time.monotonic() - self._zero[0]
 
 
-def _map_floats(path: Path, count: int) -> "memoryview[float]":
+def _map_floats(path: Path, count: int) -> memoryview[float]:
     with path.open("a+b") as file:
         file.truncate(8 * count)
         return memoryview(mmap.mmap(file.fileno(), 0)).cast("d")

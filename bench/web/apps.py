@@ -159,7 +159,7 @@ def stored_app(default: object, shard_count: int | None = SHARD_COUNT, **limits:
     return app
 
 
-def connect_redis() -> "Redis":
+def connect_redis() -> Redis:
     """Return a worker's connection pool."""
     from redis.asyncio import Redis
 

@@ -17,7 +17,7 @@ class _End(asyncio.Protocol):
     """One of the two connections of a client. What it receives goes to `other`."""
 
     transport: Any
-    other: "_End"
+    other: _End
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = transport

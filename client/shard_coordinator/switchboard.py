@@ -5,7 +5,7 @@ import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import replace
-from typing import Final, TypeVar
+from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
@@ -18,8 +18,6 @@ from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.router import Router
 from shard_coordinator.routing.table import Owner
-
-T = TypeVar("T")
 
 CALL_TIMEOUT_S: Final = 10.0  # failover takes about one lease, 10 s by default
 # Backoff for what sends no notification, such as a regained lease or an owner that is back.
@@ -84,7 +82,7 @@ class Switchboard:
             return True  # the sender's table may be newer
         return (owner.moving_to or owner.executor) == name
 
-    async def call(
+    async def call[T](
         self,
         key: Key,
         here: Callable[[Shard], Awaitable[T]],

@@ -401,7 +401,7 @@ class ShardView(Struct, frozen=True):
     why_no_move: str = ""
     why_not_there: list[NotThere] = []
     decision: str | None = None  # ID of the balancing decision that placed it
-    history: list["EventView"] = []  # recent events, newest first
+    history: list[EventView] = []  # recent events, newest first
     then: ShardThen | None = None  # the owner at the requested time
     # Every node sets these.
     pool: str = "default"

@@ -39,7 +39,7 @@ def is_alive(settings: Settings, timeout_s: float = TIMEOUT_S) -> bool:
     try:
         connection.request("GET", "/livez")
         return connection.getresponse().status == http.client.OK
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return False
     finally:
         connection.close()

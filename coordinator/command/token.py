@@ -37,7 +37,7 @@ def main(argv: Sequence[str], now: datetime | None = None) -> int:
     token = generate_token()
     try:
         line = _format_entry(arguments, token, now or datetime.now(UTC))
-    except (OverflowError, ValueError):
+    except OverflowError, ValueError:
         parser.error(f"--days {arguments.days} is out of range")
     try:
         parse_tokens(f"[tokens]\n{line}\n")

@@ -73,7 +73,7 @@ def _match_key(table: Mapping[str, Any], name: str) -> str:
 def _parse_value(text: str) -> object:
     try:
         return tomllib.loads(f"value = {text}")["value"]
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return text
 
 

@@ -6,7 +6,7 @@ The schemas are derived from the field declarations in `core.model.policy`.
 import dataclasses
 from collections.abc import Iterator
 from dataclasses import replace
-from typing import Annotated, Any, Final, Literal, TypeVar, Union, get_args
+from typing import Annotated, Any, Final, Literal, Union, get_args
 
 from msgspec import UNSET, Meta, Struct, UnsetType, defstruct
 from msgspec.structs import asdict
@@ -21,8 +21,6 @@ from coordinator.core.model.policy import (
     Policy,
 )
 from coordinator.core.model.pools import NAME_PATTERN, POOLS_MAX, Pool, WhenEmpty, pool_errors
-
-_Section = TypeVar("_Section", Policy, BalancerPolicy, HandoffPolicy)
 
 
 def _fields(section: type) -> dict[str, dataclasses.Field[Any]]:
@@ -89,7 +87,9 @@ POLICY_DESCRIPTIONS: Final[dict[type, dict[str, str]]] = {
 """Field descriptions of the request and response types, for OpenAPI and the manual."""
 
 
-def merged(policy: _Section, fields: Struct) -> _Section:
+def merged[Section: (Policy, BalancerPolicy, HandoffPolicy)](
+    policy: Section, fields: Struct
+) -> Section:
     """Return the policy, or a section of it, with the given fields replaced."""
     declared, changes = _fields(type(policy)), _given_fields(fields)
     for name, value in changes.items():

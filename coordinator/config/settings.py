@@ -9,7 +9,7 @@ import re
 from collections.abc import Callable, Mapping
 from enum import StrEnum
 from pathlib import Path
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 from urllib.parse import urlsplit
 
 from msgspec import Meta, Struct, field
@@ -24,8 +24,6 @@ from shard_coordinator._support.parsing.toml import parse_toml
 from shard_coordinator._support.parsing.values import (
     expand_home,
 )
-
-_Section = TypeVar("_Section", bound=Struct)
 
 DEFAULT_API_PORT: Final = 7070
 NODE_NAME: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,62}")
@@ -208,7 +206,7 @@ def parse_settings(text: str, environ: Mapping[str, str]) -> Settings:
     )
 
 
-def _expand_paths(section: _Section) -> _Section:
+def _expand_paths[Section: Struct](section: Section) -> Section:
     """Expand `~` in a section whose strings are all paths."""
     paths = {key: expand_home(path) for key, path in asdict(section).items() if type(path) is str}
     return replace(section, **paths)

@@ -124,7 +124,7 @@ class Process:
     def _end_with_writer(self, run: Run) -> None:
         try:
             writer = os.pidfd_open(run.started_by)
-        except (AttributeError, OSError):  # this Python or kernel lacks it, or the writer has ended
+        except AttributeError, OSError:  # this Python or kernel lacks it, or the writer has ended
             return
 
         def end() -> None:

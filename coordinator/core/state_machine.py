@@ -418,12 +418,12 @@ class ClusterState:
         )
 
     @classmethod
-    def from_image(cls, image: ClusterImage) -> "ClusterState":
+    def from_image(cls, image: ClusterImage) -> ClusterState:
         """Restore the state from an image."""
         return cls.of(image, (NamespaceState.from_image(n) for n in image.namespaces))
 
     @classmethod
-    def of(cls, image: ClusterImage, namespaces: Iterable[NamespaceState]) -> "ClusterState":
+    def of(cls, image: ClusterImage, namespaces: Iterable[NamespaceState]) -> ClusterState:
         """Restore the state from an image, with namespaces that were loaded separately."""
         state = cls()
         state.cluster_id = image.cluster_id or None

@@ -9,8 +9,6 @@ from pathlib import Path
 from types import TracebackType
 from typing import Final, Self
 
-from shard_coordinator._support.timeouts import timeout
-
 DIE_WITH_PARENT_SCRIPT: Final = Path(__file__).with_name("tether.py")
 STOP_S: Final = 5.0
 """A node waits up to 3 s for requests in progress; after that it is killed."""
@@ -102,7 +100,7 @@ class Processes:
         if process.stdin is not None:
             process.stdin.close()
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 return await process.wait()
         finally:
             await self._end(name, signal.SIGKILL)
@@ -112,7 +110,7 @@ class Processes:
         if process.returncode is None:
             process.send_signal(number)
         try:
-            async with timeout(STOP_S):
+            async with asyncio.timeout(STOP_S):
                 status = await process.wait()
         except TimeoutError:
             process.kill()

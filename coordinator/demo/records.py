@@ -7,14 +7,12 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 from types import TracebackType
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 import msgspec
 
-T = TypeVar("T")
 
-
-class RecordWriter(Generic[T]):
+class RecordWriter[T]:
     """Appends records to a file, one JSON line each."""
 
     def __init__(self, path: Path) -> None:
@@ -38,7 +36,7 @@ class RecordWriter(Generic[T]):
             os.write(self._file, b"".join(self._encoder.encode(one) + b"\n" for one in records))
 
 
-def read_records(paths: list[Path], kind: type[T]) -> Iterator[T]:
+def read_records[T](paths: list[Path], kind: type[T]) -> Iterator[T]:
     """Read every record in these files, skipping a truncated last line."""
     decoder = msgspec.json.Decoder(kind)
     for path in paths:

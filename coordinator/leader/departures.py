@@ -113,7 +113,7 @@ class Departures:
         async def commit() -> Outcome:
             try:
                 outcome = await self._store.execute(entry)
-            except (NotLeader, Overloaded, TooLarge):
+            except NotLeader, Overloaded, TooLarge:
                 soft.leases.reopen(executor, record.incarnation, proposal)
                 raise
             after = state.executors.get(executor)

@@ -279,7 +279,7 @@ class LeaderLoop:
         try:
             for command in commands:
                 _log_decision(command, await self._store.execute(command))
-        except (OutcomeUnknown, Overloaded):  # the next step tries again
+        except OutcomeUnknown, Overloaded:  # the next step tries again
             for name, epochs in ignored.items():
                 self.restart.ignored.setdefault(name, {}).update(epochs)
 

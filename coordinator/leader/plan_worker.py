@@ -8,7 +8,7 @@ import asyncio
 import sys
 from collections.abc import Callable
 from dataclasses import dataclass, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from coordinator.core.controller.balancing.decide import decide
 from coordinator.core.controller.balancing.passes import SLICE_WORK
@@ -18,8 +18,6 @@ from coordinator.core.queries.status import BalanceStatus, gather_balance_status
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.runtime.clock import Clock
-
-T = TypeVar("T")
 
 WORK_MAX: Final = 1_000_000
 """Limit on shards times scenarios per calculation: about 10 s on a busy node."""
@@ -58,7 +56,7 @@ class _CachedStatus:
     """Identity of the soft state, and the namespace's revision."""
     at: float
     shards: int
-    result: "asyncio.Future[BalanceStatus]"
+    result: asyncio.Future[BalanceStatus]
 
     def is_fresh(self, version: tuple[int, int], now: float) -> bool:
         """Whether the result may be reused."""
@@ -108,7 +106,7 @@ class PlanWorker:
         choice = decide(namespace, soft, now, at_ms, status.facts)
         return replace(status, skipped=choice.why_not(soft.balancer.mode))
 
-    async def run_in_thread(self, work: Callable[[], T]) -> T:
+    async def run_in_thread[T](self, work: Callable[[], T]) -> T:
         """Run `work`, which must not touch live state. Raises BusyError if a thread is running.
 
         Cancelling the caller does not stop the thread, and the worker stays busy until it ends.
@@ -120,7 +118,7 @@ class PlanWorker:
         return await asyncio.shield(running)
 
 
-def _run_with_fast_switching(work: Callable[[], T]) -> T:
+def _run_with_fast_switching[T](work: Callable[[], T]) -> T:
     """Run `work` with a short thread switch interval."""
     previous_s = sys.getswitchinterval()
     sys.setswitchinterval(SWITCH_INTERVAL_S)
@@ -140,7 +138,7 @@ def work_to_read(namespace: NamespaceState) -> int:
     return _NAMESPACE_WORK + _RECORD_WORK * records + len(namespace.shards)
 
 
-async def run_cooperatively(steps: Incremental[T]) -> T:
+async def run_cooperatively[T](steps: Incremental[T]) -> T:
     """Run an incremental computation, yielding to the event loop between slices."""
     loop, done, limit = asyncio.get_running_loop(), 0, SLICE_WORK
     while True:

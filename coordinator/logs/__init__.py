@@ -65,6 +65,6 @@ def _is_stderr_the_journal() -> bool:
     """Compare stderr with the stream that systemd names. A child may inherit only the variable."""
     try:
         stream = os.fstat(sys.stderr.fileno())
-    except (OSError, ValueError):  # closed, or replaced by an object without a descriptor
+    except OSError, ValueError:  # closed, or replaced by an object without a descriptor
         return False
     return os.environ.get("JOURNAL_STREAM") == f"{stream.st_dev}:{stream.st_ino}"

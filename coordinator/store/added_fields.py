@@ -4,11 +4,9 @@ from collections.abc import Iterator
 from dataclasses import Field, fields, is_dataclass, replace
 from enum import Enum
 from functools import cache
-from typing import Any, TypeVar, cast, get_args, get_type_hints
+from typing import Any, cast, get_args, get_type_hints
 
 from coordinator.core.model.formats import FIRST_FORMAT, format_of, format_of_member
-
-_Record = TypeVar("_Record")
 
 
 def newest_format(hint: Any) -> int:
@@ -56,7 +54,7 @@ def without_added_defaults(value: Any) -> Any:
     return record
 
 
-def limited_to(value: _Record, readable: int) -> _Record:
+def limited_to[Record](value: Record, readable: int) -> Record:
     """The record with every field newer than format `readable` reset to its default."""
     record: Any = value
     if type(record) is tuple:
@@ -65,17 +63,17 @@ def limited_to(value: _Record, readable: int) -> _Record:
         is_newer = format_of(field) > readable
         item = field.default if is_newer else limited_to(getattr(record, field.name), readable)
         record = replace(record, **{field.name: item})
-    return cast("_Record", record)
+    return cast("Record", record)
 
 
-def with_added_from(value: _Record, source: _Record) -> _Record:
+def with_added_from[Record](value: Record, source: Record) -> Record:
     """Return the record, with added fields that are still at their default copied from `source`."""
     record: Any = value
     for field in _affected(record.__class__):
         own, other = getattr(record, field.name), getattr(source, field.name)
         item = other if _is_omitted(field, own) else with_added_from(own, other)
         record = replace(record, **{field.name: item})
-    return cast("_Record", record)
+    return cast("Record", record)
 
 
 def _is_omitted(field: Field[Any], value: object) -> bool:

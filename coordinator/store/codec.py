@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import islice
-from typing import Any, Final, TypeVar, get_type_hints
+from typing import Any, Final, get_type_hints
 
 import msgspec
 
@@ -431,10 +431,7 @@ def _lazy_parts(tag: str, records: Iterator[Any]) -> Iterator[tuple[str, Any]]:
         yield tag, rows
 
 
-_Row = TypeVar("_Row")
-
-
-def _slices(rows: Sequence[_Row]) -> Iterator[Sequence[_Row]]:
+def _slices[Row](rows: Sequence[Row]) -> Iterator[Sequence[Row]]:
     return (rows[start : start + SLICE_RECORDS] for start in range(0, len(rows), SLICE_RECORDS))
 
 

@@ -46,7 +46,7 @@ class Watch:
 
     __slots__ = ("_watches", "has_changed", "result", "timer", "topic")
 
-    def __init__(self, watches: "Watches", topic: Topic, timeout_s: float) -> None:
+    def __init__(self, watches: Watches, topic: Topic, timeout_s: float) -> None:
         loop = asyncio.get_running_loop()
         self._watches = watches
         self.topic = topic

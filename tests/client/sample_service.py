@@ -28,7 +28,7 @@ class SampleService:
         self._errors: list[str] = []
 
     @contextlib.asynccontextmanager
-    async def run_process(self, name: str) -> AsyncIterator["Process"]:
+    async def run_process(self, name: str) -> AsyncIterator[Process]:
         """Run one process for the length of the block. On exit, assert that no check has failed."""
         recorder = LoadRecorder()
         executor = self._cluster.executor(

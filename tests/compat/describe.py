@@ -8,7 +8,6 @@ current code. This module runs under both versions, so it imports nothing from t
 import ast
 import dis
 import enum
-import gc
 import importlib
 import inspect
 import logging
@@ -43,7 +42,6 @@ def logger_names(modules):
 
 def syntax_nodes(modules):
     """Yield every node of the modules' syntax trees, in which callers look for log messages."""
-    gc.collect()  # on Python 3.11.7, `ast.parse` fails if a finalizer calls it in the meantime
     for module in modules:
         yield from ast.walk(ast.parse(inspect.getsource(module)))
 

@@ -39,7 +39,7 @@ class Settings(pydantic.BaseModel):
     display_name: str = pydantic.Field("", alias="displayName")
     quota_by_year: dict[int, Decimal] = {}
     changed_at: datetime | None = None
-    parent: "Settings | None" = None
+    parent: Settings | None = None
 
 
 _ACCOUNT = Account(Plan.PAID, UUID(int=7), Decimal("1.10"), frozenset("é"), b"\0\xff", (2**70, 0.5))

@@ -11,7 +11,7 @@ executors may run the same shard.
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, replace
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 
 from msgspec import UNSET
 
@@ -41,8 +41,6 @@ from tests.core.command_builders import NS
 from tests.core.heartbeat_fields import new_heartbeat
 from tests.core.invariants import invariant_violations
 from tests.core.simulated_executor import CLOCK_ERROR, UNDECLARED_CAPACITY, SimExecutor
-
-_Command = TypeVar("_Command")
 
 _StateVersion = tuple[ClusterState, int]
 
@@ -197,7 +195,7 @@ class World:
         """The executors that got shards after the given time, and None if one lost its owner."""
         return {change.owner for change in self.owner_changes if change.at > since}
 
-    def leader_commands(self, kind: type[_Command], since: float = 0.0) -> list[_Command]:
+    def leader_commands[Command](self, kind: type[Command], since: float = 0.0) -> list[Command]:
         """The controller's commands of one type."""
         return [
             command
@@ -297,7 +295,7 @@ class World:
             self.tick()
         return self
 
-    def run_until(self, condition: Callable[["World"], bool], within_s: float) -> float:
+    def run_until(self, condition: Callable[[World], bool], within_s: float) -> float:
         """Advance until the condition holds, and return the elapsed seconds.
 
         Fails the test if that takes longer than `within_s`.

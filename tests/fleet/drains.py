@@ -58,7 +58,7 @@ class _Tenants:
             with shard.in_use() if self._start == "block" else contextlib.nullcontext():
                 try:
                     await self._load()
-                except (ConnectionError, TimeoutError):
+                except ConnectionError, TimeoutError:
                     self.failed_starts += 1
                     raise
             self.running[name] += 1

@@ -34,7 +34,7 @@ class GeneratorWorker(TenantWorker):
     def _register(self, executor: Executor) -> None:
         executor.shard(self._run_with_task)
 
-    async def _run_with_task(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def _run_with_task(self, shard: Shard) -> AsyncGenerator[None]:
         async with self._running(shard), asyncio.TaskGroup() as group:
             task = group.create_task(self._poll(shard.key))
             yield

@@ -12,7 +12,7 @@ import math
 import random
 from collections import defaultdict
 from collections.abc import AsyncGenerator, Coroutine, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator import Executor, LoadRecorder, Shard
 from tests.fleet.ledger import Job
@@ -28,8 +28,6 @@ BACKLOG_WORKERS: Final = 4
 BACKLOG_SAVE_S: Final = 0.5
 """Longer than a start, so that jobs run twice if a move does not wait for the save."""
 CONNECTION_LIFETIME_S: Final = 60.0
-
-T = TypeVar("T")
 
 
 def choose_tenant_kinds(workload: Workload, keys: Sequence[str], rng: random.Random) -> None:
@@ -55,7 +53,7 @@ class SimulatedRecorder(LoadRecorder):
         super().__init__()
         self.cpu_s_by_shard: defaultdict[str, float] = defaultdict(float)
 
-    def measure(self, _shard: object, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    def measure[T](self, _shard: object, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         return work
 
     def take(self, _namespace: str) -> dict[str, float]:
@@ -102,7 +100,7 @@ class TenantWorker(ExecutorProcess):
             with shard.in_use():
                 await self._do(job)
 
-    async def _jobs_of(self, key: str, queue: int) -> AsyncGenerator[Job, None]:
+    async def _jobs_of(self, key: str, queue: int) -> AsyncGenerator[Job]:
         """Yield a queue's jobs from its saved position, and save the new position at the end."""
         workload = self._workload
         has_backlog = key in workload.backlog_tenants

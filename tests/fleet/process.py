@@ -217,13 +217,13 @@ class ExecutorProcess:
         executor.shard(self._run_shard)  # registers what to run for each assigned shard
         return executor
 
-    async def _run_shard(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def _run_shard(self, shard: Shard) -> AsyncGenerator[None]:
         """The kit runs this up to `yield` to start a shard, and to its end to stop it."""
         async with self._running(shard):
             yield
 
     @contextlib.asynccontextmanager
-    async def _running(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def _running(self, shard: Shard) -> AsyncGenerator[None]:
         """Start the shard, record it as running during the block, and stop it."""
         ledger, key = self._ledger, shard.key
         ledger.record_acquired(self, shard)

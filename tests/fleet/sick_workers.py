@@ -69,7 +69,7 @@ def draw(seed: int) -> Sickness:
 
 
 class SickWorker(Worker):
-    def __init__(self, fleet: "SickFleet", slot: int, host: str, seed: int) -> None:
+    def __init__(self, fleet: SickFleet, slot: int, host: str, seed: int) -> None:
         super().__init__(fleet.environment, slot, host)
         setup, self._fleet = fleet.setup, fleet
         self.name = f"{host}-w{slot}" if setup.names == "fixed" else f"{host}-{seed:012x}"

@@ -133,7 +133,7 @@ def fuzz_journal(version: int, data: bytes) -> None:
             files[name] = damaged(files[name], older, damage, position, value)
     try:
         state = load(files)
-    except (JournalRefused, Malformed):
+    except JournalRefused, Malformed:
         assert files != versions[version]
         return
     if files.get(RECORD_NAME) == versions[version][RECORD_NAME]:

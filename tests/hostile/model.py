@@ -41,7 +41,7 @@ class RoutingTable:
         """A cursor is `CLUSTER_ID:REVISION`. Before the first response, the revision is 0."""
         return int(self.cursor.rpartition(":")[2] or 0)
 
-    def updated_by(self, body: dict[str, Any]) -> "RoutingTable":
+    def updated_by(self, body: dict[str, Any]) -> RoutingTable:
         """Return this table with a routing response applied."""
         owners = {key: Ownership(*pair) for key, pair in body["owners"].items()}
         cursor, moving = str(body["cursor"]), dict(body["moving"])

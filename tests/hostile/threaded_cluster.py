@@ -11,14 +11,13 @@ import itertools
 import threading
 import time
 from collections.abc import Coroutine, Mapping
-from typing import Any, Self, TypeVar
+from typing import Any, Self
 
 from tests.api.client import ApiClient, api_client, wait_until_ready
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.responses import ApiResponse
 from tests.claim_window import close_claim_window
 
-T = TypeVar("T")
 NODES = 3
 FIRST_NODE = 0
 REQUEST_TIMEOUT_S = 60.0
@@ -64,7 +63,7 @@ class ThreadedCluster:
         for client in self._clients:
             await wait_until_ready(client)
 
-    def run(self, work: Coroutine[Any, Any, T]) -> T:
+    def run[T](self, work: Coroutine[Any, Any, T]) -> T:
         """Run a coroutine on the nodes' event loop, and wait for its result."""
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(REQUEST_TIMEOUT_S)
 

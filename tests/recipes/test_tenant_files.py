@@ -54,7 +54,7 @@ async def test_more_tenants_than_open_files_keep_their_rows_and_are_compacted(se
     async def run_job(tenant):
         try:
             run = await service.operator.run_job("nightly", "compact", tenant)
-        except (errors.NotFound, errors.Unassigned):  # its namespace is still starting
+        except errors.NotFound, errors.Unassigned:  # its namespace is still starting
             return None
         return await service.operator.wait_job_run("nightly", run)
 

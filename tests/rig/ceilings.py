@@ -52,7 +52,7 @@ class CeilingCase:
     @classmethod
     def with_derived_ceiling(
         cls, loads: dict[str, float], memory: dict[str, int], executor_count: int
-    ) -> "CeilingCase":
+    ) -> CeilingCase:
         """Name the executors and derive their ceiling."""
         names = tuple(f"e{number}" for number in range(executor_count))
         ceiling = floor(CEILING_RATIO * sum(memory.values()) / executor_count)

@@ -8,7 +8,7 @@ import asyncio
 import sys
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Final, Self, TypeVar
+from typing import Final, Self
 
 import msgspec
 
@@ -16,7 +16,6 @@ from tests.rig.processes import Processes
 
 TIMEOUT_S: Final = 180.0
 """Enough for a driver that starts hundreds of executors on a busy machine."""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -40,7 +39,7 @@ class Driver:
         assert process.stdout is not None
         return cls(name, process.stdin, process.stdout)
 
-    async def request_report(self, report_type: type[T]) -> T:
+    async def request_report[T](self, report_type: type[T]) -> T:
         """Send a line to stdin and return the report. Raises RuntimeError if the driver exits."""
         self.stdin.write(b"\n")
         async with asyncio.timeout(TIMEOUT_S):

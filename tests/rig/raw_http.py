@@ -108,13 +108,13 @@ class RawHttpClient:
             self._keep_spare(self._url, self._connection)
         self._url, self._connection = url, self._spares.pop(url, None)
 
-    def _keep_spare(self, url: str, connection: "_Connection") -> None:
+    def _keep_spare(self, url: str, connection: _Connection) -> None:
         if self._follows_leader and url not in self._spares:
             self._spares[url] = connection
         else:
             connection.transport.close()
 
-    async def _usable(self, connection: "_Connection | None", url: str) -> "_Connection":
+    async def _usable(self, connection: _Connection | None, url: str) -> _Connection:
         """Return the connection if it is open, and otherwise a new one."""
         if connection is not None and not connection.transport.is_closing():
             return connection

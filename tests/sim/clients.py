@@ -66,7 +66,7 @@ class Call:
     """The operation, such as "pin", "move" or "read"."""
     argument: Any
     called_s: float
-    send: Callable[[SimNode, "Call", int], None]
+    send: Callable[[SimNode, Call, int], None]
     """Sends the attempt with this number to a node."""
     is_retry_safe: bool
     """Whether a retry is safe: the operation is a read or has an idempotency key."""

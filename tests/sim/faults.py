@@ -216,7 +216,7 @@ class Injector:
                 continue
             try:
                 node.toggle_membership(name)
-            except (NotLeader, ChangeRefused):
+            except NotLeader, ChangeRefused:
                 continue
             if name not in cluster.peers:
                 cluster.reset_machine(name)

@@ -11,15 +11,13 @@ at any time after its call, or never.
 import math
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 STEPS_MAX: Final = 200_000
 """Limits a search to about a second. A few hundred operations take a few thousand steps."""
 
 UNKNOWN: Final = object()
 """The result of an operation whose outcome the client never learned."""
-
-State = TypeVar("State", bound=Hashable)
 
 
 @dataclass(frozen=True, slots=True)
@@ -39,7 +37,7 @@ class Operation:
         return f"{self.client} {self.name}({self.argument!r}) -> {result} [{span}]"
 
 
-Model = Callable[[State, Operation], State | None]
+type Model[State: Hashable] = Callable[[State, Operation], State | None]
 """Returns the next state, or None if the operation's result is impossible in this state.
 
 An UNKNOWN result is always possible.
@@ -55,7 +53,7 @@ class _Entry:
 
     __slots__ = ("after", "before", "end", "number", "operation")
 
-    def __init__(self, operation: Operation | None, number: int, end: "_Entry | None") -> None:
+    def __init__(self, operation: Operation | None, number: int, end: _Entry | None) -> None:
         self.operation = operation
         """The operation of a call. None for a return, and for the head of the list."""
         self.number = number
@@ -66,7 +64,7 @@ class _Entry:
         self.after: _Entry | None = None
 
 
-def find_conflict(
+def find_conflict[State: Hashable](
     operations: Iterable[Operation], model: Model[State], initial: State
 ) -> str | None:
     """Return None if the history is linearizable, or else the conflict. May raise Undecided.

@@ -38,7 +38,7 @@ ResultCallback = Callable[[str, Any], None]
 class SimNode:
     """One process of a node, from start to exit."""
 
-    def __init__(self, cluster: "SimCluster", name: str, boot_number: int) -> None:
+    def __init__(self, cluster: SimCluster, name: str, boot_number: int) -> None:
         self.name = name
         self.node_id = f"{name}.{boot_number}"
         self.is_alive = True
@@ -211,7 +211,7 @@ class SimNode:
         try:
             # With `in_flight=0`, the limit on waiting proposals never refuses this one.
             self.raft.propose(payload, on_outcome, in_flight=0)
-        except (NotLeader, Overloaded):
+        except NotLeader, Overloaded:
             callback("refused", self.raft.leader)
         except ConsensusError as error:
             raise Violation(f"{self.node_id} refuses a small command: {error}") from error

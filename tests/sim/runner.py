@@ -159,9 +159,7 @@ def _run_timed(seed: int, options: RunOptions) -> tuple[Outcome, float]:
     return outcome, round(time.process_time() - started, 4)
 
 
-def _run_seeds(
-    seeds: Iterable[int], options: RunOptions
-) -> Generator[tuple[Outcome, float], None, None]:
+def _run_seeds(seeds: Iterable[int], options: RunOptions) -> Generator[tuple[Outcome, float]]:
     run_one = partial(_run_timed, options=options)
     if options.jobs == 1:
         # Nodes log every fault, which is only noise over thousands of seeds.

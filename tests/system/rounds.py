@@ -194,7 +194,7 @@ class KillRounds:
             key = f"{writer}-{number}"
             try:
                 status, _ = await self._declare(rng.choice(running), namespace, [key])
-            except (aiohttp.ClientError, TimeoutError, OSError):
+            except aiohttp.ClientError, TimeoutError, OSError:
                 self.results.unknown_writes += 1
                 await asyncio.sleep(RETRY_S)
                 continue

@@ -153,7 +153,6 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
     operator_token = (tmp_path / "cluster/clients/operator.token").read_text().strip()
     fleet_token = (tmp_path / "cluster/clients/fleet.token").read_text().strip()
     context = ssl.create_default_context(cafile=node / "api-ca.pem")
-    context.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
     async with Processes(tmp_path) as processes:
         argv = [sys.executable, "-m", "coordinator", "--config", str(tmp_path / "node.toml")]
         await processes.start("n1", argv)

@@ -122,7 +122,7 @@ class Traffic:
     calls: list[Call] = field(default_factory=list)
 
     @contextlib.asynccontextmanager
-    async def sending(self) -> AsyncIterator["Traffic"]:
+    async def sending(self) -> AsyncIterator[Traffic]:
         """Send calls until the context exits, then wait for those in flight."""
         in_flight: set[asyncio.Task[None]] = set()
         sender = asyncio.create_task(self._send(in_flight))

@@ -16,6 +16,6 @@ def _quota(group: Cgroup) -> float:
     try:
         text = " ".join((group.folder / name).read_text() for name in files)
         quota_us, period_us = map(int, text.split())
-    except (OSError, ValueError):  # without a limit, the quota is "max" in v2, and -1 in v1
+    except OSError, ValueError:  # without a limit, the quota is "max" in v2, and -1 in v1
         return math.inf
     return quota_us / period_us if quota_us > 0 and period_us > 0 else math.inf

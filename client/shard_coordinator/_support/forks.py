@@ -10,9 +10,7 @@ import os
 import random
 import weakref
 from collections.abc import Callable, Iterable
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 _log: Final = logging.getLogger("shard_coordinator.forks")
 
@@ -21,7 +19,7 @@ _owners: Final[weakref.WeakKeyDictionary[Any, Callable[[Any], object]]] = (
 )
 
 
-def register_after_fork(owner: T, cleanup: Callable[[T], object]) -> None:
+def register_after_fork[T](owner: T, cleanup: Callable[[T], object]) -> None:
     """Call `cleanup(owner)` in each forked child. Keeps only a weak reference to `owner`."""
     _owners[owner] = cleanup
 

@@ -81,7 +81,7 @@ class LineWriter:
 def _descriptor_of(stream: TextIO) -> int | None:
     try:
         return stream.fileno()
-    except (AttributeError, OSError, ValueError):  # `sys.stderr` is None if it was closed
+    except AttributeError, OSError, ValueError:  # `sys.stderr` is None if it was closed
         return None
 
 

@@ -5,13 +5,9 @@ retrieves it and retries.
 """
 
 from collections.abc import Awaitable, Callable
-from typing import ParamSpec, TypeVar
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-async def outcome_of(
+async def outcome_of[**P, T](
     function: Callable[P, Awaitable[T]], /, *args: P.args, **kwargs: P.kwargs
 ) -> T | Exception:
     """Return the function's result, or the error that it raises."""

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mappin
 from dataclasses import replace as replaced
 from pathlib import Path
 from types import TracebackType
-from typing import Final, Literal, Self, TypeVar, Unpack
+from typing import Final, Literal, Self, Unpack
 
 import msgspec
 
@@ -39,8 +39,6 @@ from shard_coordinator.network.connection import (
 from shard_coordinator.network.consistency import linearizable_reads
 from shard_coordinator.network.retry import full_jitter_s, poll_wait_s
 from shard_coordinator.network.transport import Transport
-
-T = TypeVar("T")
 
 CALCULATION_TIMEOUT_S: Final = 60.0  # simulating ten fleets of 100,000 shards takes about 10 s
 POLL_WAIT_S: Final = 30.0  # long-poll duration, below the idle timeout of common proxies
@@ -92,7 +90,7 @@ class Operator:
         """Close all connections."""
         await self.connection.close()
 
-    async def _send(self, call: Call[T], timeout_s: float | None = None) -> T:
+    async def _send[T](self, call: Call[T], timeout_s: float | None = None) -> T:
         return await self.connection.send(call, timeout_s=timeout_s or self._timeout_s)
 
     # Namespaces
@@ -372,7 +370,7 @@ class Operator:
         while (remaining_s := deadline - self._monotonic()) > 0.0:
             try:
                 run = await self._read_job_run(namespace, run.id, min(remaining_s, self._timeout_s))
-            except (errors.Unavailable, errors.RateLimited):
+            except errors.Unavailable, errors.RateLimited:
                 pass
             except errors.NotFound as error:
                 if error.reason == "namespace_not_found":

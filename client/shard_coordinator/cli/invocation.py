@@ -93,7 +93,7 @@ def run_group(group: click.Group, arguments: list[str]) -> int:
     except click.ClickException as error:
         print_status(f"shardctl: {_describe_usage_error(error)}")
         return cli_errors.USAGE
-    except (click.Abort, KeyboardInterrupt):
+    except click.Abort, KeyboardInterrupt:
         print_status("shardctl: interrupted")
         return cli_errors.INTERRUPTED
     except BrokenPipeError:

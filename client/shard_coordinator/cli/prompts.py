@@ -5,14 +5,12 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
-F = TypeVar("F", bound=Callable[..., Any])
 
-
-def yes_option(function: F) -> F:
+def yes_option[F: Callable[..., Any]](function: F) -> F:
     """Add the `--yes` option to a command."""
     return click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")(function)
 

@@ -7,7 +7,7 @@ import shutil
 import sys
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -27,8 +27,6 @@ from shard_coordinator.network.tls_files import TlsFiles
 from shard_coordinator.network.token_file import TokenFile, TokenFileError
 from shard_coordinator.views import DryRunAnswer
 from shard_coordinator.wire.protocol import decoded
-
-T = TypeVar("T")
 
 WATCH_WAIT_S: Final = 5.0  # maximum refresh interval; load changes produce no event
 WATCH_EVERY_S: Final = 0.5  # minimum refresh interval; there may be hundreds of events a second
@@ -108,7 +106,7 @@ class Session:
             return
         print_data(output.format_item(body, name, self.settings.output, without=without))
 
-    async def show_list(self, call: Call[T], layout: TableLayout) -> T:
+    async def show_list[T](self, call: Call[T], layout: TableLayout) -> T:
         """Fetch and print a list, and return the decoded response."""
         body = await self.fetch(call)
         self.print_list(body, layout)
@@ -121,7 +119,7 @@ class Session:
         """Fetch and print one item."""
         self.print_item(await self.fetch(call), name)
 
-    async def change(
+    async def change[T](
         self, call: Call[T], name: str, message: str | Callable[[T], str], *, unless: str = ""
     ) -> T | None:
         """Apply a change and report it on stderr. A dry run previews it and returns None.

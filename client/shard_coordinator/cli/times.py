@@ -63,7 +63,7 @@ def parse_time(text: str, now: datetime) -> str | None:
             if at.tzinfo is None:
                 at = at.replace(tzinfo=now.tzinfo)
         return f"{at.astimezone(UTC):%Y-%m-%dT%H:%M:%S.%f}Z"
-    except (ValueError, OverflowError):
+    except ValueError, OverflowError:
         return None
 
 

@@ -10,7 +10,7 @@ import shlex
 import sys
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 from rich.console import Console
@@ -29,8 +29,6 @@ from shard_coordinator.cli.targets import Target, executors_of, require_seen
 from shard_coordinator.cli.times import DURATION
 from shard_coordinator.network import calls, proxies
 from shard_coordinator.network.consistency import linearizable_reads
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 POLL_S: Final = 0.5  # poll interval, short enough for a progress display
 
@@ -79,13 +77,13 @@ def progress(name: str) -> Iterator[ProgressCallback]:
         yield redraw
 
 
-def wait_options(function: F) -> F:
+def wait_options[F: Callable[..., Any]](function: F) -> F:
     """Add `--wait` and `--timeout` to a command."""
     flag = click.option("--wait", is_flag=True, help="Wait for the operation to finish.")
     return flag(timeout_option(function))
 
 
-def timeout_option(function: F) -> F:
+def timeout_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--timeout` to a command."""
     return click.option(
         "--timeout",
@@ -98,7 +96,7 @@ def timeout_option(function: F) -> F:
     )(function)
 
 
-def strict_option(function: F) -> F:
+def strict_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--strict` to a command that waits for a drain."""
     return click.option(
         "--strict",

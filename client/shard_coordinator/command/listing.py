@@ -93,7 +93,7 @@ class ListingCommand:
             )
         try:
             return await _read_output(process), await process.wait()
-        except (asyncio.CancelledError, ValueError):
+        except asyncio.CancelledError, ValueError:
             with contextlib.suppress(OSError):
                 os.killpg(process.pid, signal.SIGKILL)
             with contextlib.suppress(TimeoutError):  # a process outside the group has the pipe

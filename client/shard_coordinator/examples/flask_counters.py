@@ -61,7 +61,7 @@ class Counters:
         """Increase a counter in the worker that owns it."""
         return self._switchboard.call(key, self._count_here, self._ask, timeout_s=20)
 
-    def _run(self, shard: Shard) -> Generator[None, None, None]:
+    def _run(self, shard: Shard) -> Generator[None]:
         self._counts[shard] = itertools.count(1)  # load the state here
         yield
         self._switchboard.finish_requests(shard)  # threads that have outlasted that time

@@ -39,7 +39,7 @@ class Buckets:
     def __init__(self) -> None:
         self._by_shard: dict[str, OrderedDict[str, tuple[float, float]]] = {}
 
-    async def run(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def run(self, shard: Shard) -> AsyncGenerator[None]:
         """Keep a shard's buckets while this process owns it."""
         self._by_shard[shard.key] = OrderedDict()
         yield

@@ -92,7 +92,7 @@ class TaskLists:
         self._store: Final = Store(folder)
         self._lists: Final[dict[Shard, asyncio.PriorityQueue[tuple[int, str]]]] = {}
 
-    async def run_list(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def run_list(self, shard: Shard) -> AsyncGenerator[None]:
         """Load a list and serve it. Each change is stored at once, so the stop saves nothing."""
         tasks = self._lists[shard] = asyncio.PriorityQueue()
         for row in self._store.load(shard):

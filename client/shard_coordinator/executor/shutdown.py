@@ -8,7 +8,6 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.crashes.name_lock import MachineLock
 from shard_coordinator.executor.deadlines import NEVER
@@ -108,7 +107,7 @@ class GracefulShutdown:
             sparing_ends.set(NEVER)
             self._report_unsaved()
         with contextlib.suppress(TimeoutError):
-            async with timeout(_REPORT_TIMEOUT_S):
+            async with asyncio.timeout(_REPORT_TIMEOUT_S):
                 await self._components.acks.flush_failed_stops()
                 await self._report_interruptions()
 
@@ -213,6 +212,6 @@ class GracefulShutdown:
         changed = self._components.runner.changed
         changed.clear()
         with contextlib.suppress(TimeoutError):
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await changed.wait()
         return changed.is_set()

@@ -38,7 +38,7 @@ _NO_TRANSACTION: Final = (
 )
 
 # Yields statements and receives their results or errors, for blocking and async callers alike.
-_Steps = Generator[Statement, int | None, None]
+_Steps = Generator[Statement, int | None]
 
 
 class Cursor(Protocol):

@@ -37,7 +37,7 @@ class Token:
     epoch: int
 
     @classmethod
-    def of(cls, owned: Owned) -> "Token":
+    def of(cls, owned: Owned) -> Token:
         """A token with the shard's current epoch."""
         return cls(owned.namespace, owned.key, owned.epoch)
 

@@ -5,7 +5,7 @@ Each function returns a `Call` and performs no I/O. `Connection` selects a node 
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Generic, Literal, TypedDict, TypeVar, Unpack
+from typing import Literal, TypedDict, Unpack
 from urllib.parse import quote, urlencode
 
 from shard_coordinator import errors, views
@@ -15,11 +15,9 @@ from shard_coordinator._support.parsing.values import (
 )
 from shard_coordinator.wire import protocol
 
-T = TypeVar("T")
-
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Call(Generic[T]):
+class Call[T]:
     """An API request. `answer` is the type that its response body decodes to."""
 
     method: str
@@ -39,7 +37,7 @@ class Call(Generic[T]):
         """The URL path with its query string."""
         return f"{self.path}?{urlencode(self.query)}" if self.query else self.path
 
-    def with_query(self, **query: str | int | None) -> "Call[T]":
+    def with_query(self, **query: str | int | None) -> Call[T]:
         """Return a copy with extra query parameters, omitting None and empty values."""
         extra = tuple(
             (name, str(value)) for name, value in query.items() if value not in {None, ""}
@@ -67,17 +65,17 @@ def shard_path(namespace: str, key: Key) -> str:
     return f"{namespace_path(namespace)}/shards/{quote_segment(text)}"
 
 
-def read(path: str, answer: type[T]) -> Call[T]:
+def read[T](path: str, answer: type[T]) -> Call[T]:
     """Build a GET request that any node can serve."""
     return Call(method="GET", path=path, answer=answer)
 
 
-def read_from_leader(path: str, answer: type[T]) -> Call[T]:
+def read_from_leader[T](path: str, answer: type[T]) -> Call[T]:
     """Build a GET request for the leader, which has the load data and the latest writes."""
     return replace(read(path, answer), needs_leader=True)
 
 
-def mutation(
+def mutation[T](
     method: str, path: str, answer: type[T], body: Mapping[str, object] | None = None
 ) -> Call[T]:
     """Build a request that changes state. None values are omitted from the body."""
@@ -95,7 +93,7 @@ def mutation(
 Verb = Literal["undrain", "cordon", "uncordon"]
 
 
-def dry_run(call: Call[T]) -> Call[views.DryRunAnswer]:
+def dry_run[T](call: Call[T]) -> Call[views.DryRunAnswer]:
     """Turn a mutation into a request that only validates and previews it."""
     return Call(
         method=call.method,

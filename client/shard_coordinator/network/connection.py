@@ -10,7 +10,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
-from typing import Final, Self, TypedDict, TypeVar
+from typing import Final, Self, TypedDict
 
 import msgspec
 
@@ -34,8 +34,6 @@ from shard_coordinator.network.tls_files import TlsFiles
 from shard_coordinator.network.token_file import TokenFile
 from shard_coordinator.network.transport import Response, Transport, TransportFailed, transport_to
 from shard_coordinator.wire import protocol
-
-T = TypeVar("T")
 
 ATTEMPT_TIMEOUT_S: Final = 5.0  # after this, try another node
 NOT_MODIFIED: Final = 304
@@ -171,11 +169,11 @@ class Connection:
         """Keep a connection to each follower ready for a failover. Call it every `interval_s`."""
         self._discovery.keep_spares(interval_s)
 
-    async def send(self, call: Call[T], *, timeout_s: float) -> T:
+    async def send[T](self, call: Call[T], *, timeout_s: float) -> T:
         """Send a request, retrying until the deadline, and return the decoded response."""
         return decoded_answer(call, await self.fetch(call, timeout_s=timeout_s))
 
-    async def fetch(self, call: Call[T], *, timeout_s: float) -> Response:
+    async def fetch[T](self, call: Call[T], *, timeout_s: float) -> Response:
         """Send a request, retrying until the deadline, and return the raw response."""
         deadline = self._monotonic() + timeout_s
         key = self._new_id() if call.is_mutation else ""
@@ -198,11 +196,11 @@ class Connection:
                     raise failures.final_error() from None
             await self._sleep(wait_s)
 
-    async def once(self, call: Call[T], *, timeout_s: float) -> Response:
+    async def once[T](self, call: Call[T], *, timeout_s: float) -> Response:
         """Send a request without retries and return the raw response, which may be a 304."""
         return await self._attempt(call, self._new_id() if call.is_mutation else "", timeout_s)
 
-    async def send_to(
+    async def send_to[T](
         self, node_url: str, call: Call[T], *, timeout_s: float, lookup_s: float = 0.0
     ) -> T:
         """Send a read to one node, without retries, and return the decoded response.
@@ -240,7 +238,7 @@ class Connection:
             return False
         return self._budget.spend(now)
 
-    async def _attempt(
+    async def _attempt[T](
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
         """Choose a node, and return its successful response or raise its error.
@@ -260,7 +258,7 @@ class Connection:
             self._endpoints.observe_refusal(url)
         return self._checked(url, response)
 
-    async def _read(
+    async def _read[T](
         self, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool
     ) -> Response:
         """Attempt a read. Use an old or partial response only if no other node has a better one."""
@@ -289,7 +287,7 @@ class Connection:
         """
         return self._may_use_certificate and not response.is_leaderless and bool(response.warnings)
 
-    async def _read_elsewhere(
+    async def _read_elsewhere[T](
         self, call: Call[T], sent_at: float, timeout_s: float
     ) -> Response | None:
         """Repeat a read at a node that has a leader. Return None if none is found in time.
@@ -318,7 +316,7 @@ class Connection:
         self._next_search_at = self._monotonic() + _SEARCH_PAUSE_S
         return None
 
-    async def _exchange(
+    async def _exchange[T](
         self, url: str, call: Call[T], key: str, timeout_s: float, *, is_cut_short: bool = False
     ) -> Response:
         """Return a node's response, which may be an error. Raise if there is none."""
@@ -360,7 +358,7 @@ class Connection:
             self._endpoints.observe_refusal(url)
         raise error
 
-    async def _request(
+    async def _request[T](
         self,
         url: str,
         call: Call[T],
@@ -412,23 +410,23 @@ def _may_be_old(response: Response) -> bool:
     return response.is_leaderless and (_is_success(response) or response.status == _NOT_FOUND)
 
 
-def _is_expected(call: Call[T], failure: errors.ShardCoordinatorError) -> bool:
+def _is_expected[T](call: Call[T], failure: errors.ShardCoordinatorError) -> bool:
     """Whether the caller handles this refusal by a proxy, so that it is not retried."""
     return (call.is_optional and proxies.was_not_forwarded(failure)) or (
         call.may_be_missing and proxies.may_be_not_found(failure)
     )
 
 
-def _is_long_poll(call: Call[T]) -> bool:
+def _is_long_poll[T](call: Call[T]) -> bool:
     return any(name == "wait" and value != "0s" for name, value in call.query)
 
 
-def _linearizable(call: Call[T]) -> Call[T]:
+def _linearizable[T](call: Call[T]) -> Call[T]:
     query = tuple(pair for pair in call.query if pair[0] != "consistency")
     return replace(call, query=(*query, ("consistency", "linearizable")))
 
 
-def _headers(call: Call[T], key: str, token: str | None) -> dict[str, str]:
+def _headers[T](call: Call[T], key: str, token: str | None) -> dict[str, str]:
     headers = {"Accept": "application/json"}
     if call.body is not None:
         headers["Content-Type"] = "application/json"
@@ -443,7 +441,7 @@ def _headers(call: Call[T], key: str, token: str | None) -> dict[str, str]:
     return headers
 
 
-def decoded_answer(call: Call[T], response: Response) -> T:
+def decoded_answer[T](call: Call[T], response: Response) -> T:
     """Decode a response body. Raises `BadAnswer` if it is invalid."""
     try:
         if not response.body or call.answer is type(None):
@@ -491,7 +489,7 @@ def _retry_after_s(problem: protocol.Problem, response: Response) -> float | Non
         return problem.retry_after_s
     try:
         return float(response.headers["retry-after"])
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         return None  # missing, or a date, which would depend on the node's clock
 
 

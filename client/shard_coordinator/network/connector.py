@@ -2,7 +2,6 @@
 
 import asyncio
 import contextlib
-import inspect
 import math
 import socket
 import ssl
@@ -38,8 +37,6 @@ _NAMES_REFRESH_S: Final = 60.0
 # needed, because every retry would otherwise cost a handshake while no node has one.
 RECONNECTS_MAX: Final = 4
 RECONNECT_EVERY_S: Final = 15.0  # beyond those, since an outage may end without the present node
-# From aiohttp 3.12 on.
-_HAS_SOCKET_FACTORY: Final = "socket_factory" in inspect.signature(aiohttp.TCPConnector).parameters
 
 _Origin = tuple[str | None, int | None]  # a host and a port
 
@@ -70,7 +67,7 @@ class NodeConnector(StrictConnector):
     def __init__(self, tls: ssl.SSLContext | aiohttp.Fingerprint, endpoints: Sequence[str]) -> None:
         options: dict[str, Any] = {}
         is_uvloop = not isinstance(asyncio.get_running_loop(), asyncio.BaseEventLoop)
-        if is_uvloop and _HAS_SOCKET_FACTORY and hasattr(socket, "AF_UNIX"):
+        if is_uvloop and hasattr(socket, "AF_UNIX"):
             options["socket_factory"] = _make_socket
         self._servers: Final[defaultdict[_Origin, _Server]] = defaultdict(_Server)
         super().__init__(
@@ -201,7 +198,7 @@ class NodeConnector(StrictConnector):
         try:
             async with asyncio.timeout(wait_s):
                 await asyncio.wait([handshake])
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             server.abandoned.append(handshake)
             handshake.add_done_callback(partial(_release_if_abandoned, server))
             raise

@@ -105,7 +105,7 @@ class HostName:
 
 
 def _end_of(lookup: Future[None]) -> asyncio.Future[None]:
-    """Like `asyncio.wrap_future`, which from Python 3.14 on does not wake the loop under gevent."""
+    """Like `asyncio.wrap_future`, which does not wake the loop under gevent."""
     loop = asyncio.get_running_loop()
     ended: asyncio.Future[None] = loop.create_future()
 

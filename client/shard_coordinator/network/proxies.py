@@ -75,7 +75,7 @@ def _fits(body: bytes, expected: type[object]) -> bool:
         if expected is type(None):
             return not protocol.decoded(body, dict)
         protocol.decoded(body, expected)
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return False
     return True
 
@@ -84,7 +84,7 @@ def problem_in(body: bytes) -> protocol.Problem:
     """Decode the body of an error. The result is empty for any other text."""
     try:
         return protocol.decoded(body, protocol.Problem)
-    except (msgspec.MsgspecError, UnicodeError):
+    except msgspec.MsgspecError, UnicodeError:
         return protocol.Problem()
 
 

@@ -2,18 +2,15 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Iterable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.outcomes import outcome_of
 from shard_coordinator._support.tasks import cancel_tasks
 
-C = TypeVar("C")
-T = TypeVar("T")
-
 HEAD_START_S: Final = 0.25  # aiohttp gives the same to each address of a name
 
 
-async def first_result(
+async def first_result[C, T](
     candidates: Iterable[C],
     attempt: Callable[[C], Coroutine[Any, Any, T | None]],
     discard: Callable[[T], object] = lambda _result: None,
@@ -53,6 +50,6 @@ async def first_result(
                 discard(result)
 
 
-def _results(tasks: Iterable[asyncio.Task[T | Exception | None]]) -> list[T]:
+def _results[T](tasks: Iterable[asyncio.Task[T | Exception | None]]) -> list[T]:
     outcomes = [task.result() for task in tasks if task.done() and not task.cancelled()]
     return [one for one in outcomes if one is not None and not isinstance(one, Exception)]

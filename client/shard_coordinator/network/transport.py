@@ -84,7 +84,7 @@ class Response:
         """The lease duration of the namespace that was read, if the node reports it."""
         try:
             lease_s = float(self.headers["x-lease-seconds"])
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             return None
         return lease_s if lease_s > 0.0 else None
 
@@ -118,10 +118,10 @@ class Transport(Protocol):
         ...
 
 
-_in_process: Final[dict[str, "Callable[[], Transport]"]] = {}
+_in_process: Final[dict[str, Callable[[], Transport]]] = {}
 
 
-def serve_in_process(url: str, connect: "Callable[[], Transport] | None") -> None:
+def serve_in_process(url: str, connect: Callable[[], Transport] | None) -> None:
     """For tests: make clients of `url` use the transport from `connect`. None unregisters it."""
     if connect is None:
         _in_process.pop(url, None)

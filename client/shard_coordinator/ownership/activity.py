@@ -55,7 +55,7 @@ class Use:
     """Whether balancing chooses another shard if this takes long."""
     may_be_connection = True
     """Whether a move could disconnect a client, if it has been open for long."""
-    scope: "ShardTaskScope | None" = None
+    scope: ShardTaskScope | None = None
     """The run of the shard's task that it belongs to."""
     needs_task = False
     """Whether it may use the state of the shard's task, which a move then lets go on."""
@@ -103,7 +103,7 @@ class Use:
 class ShardTaskScope(abc.ABC):
     """What a shard's handle needs of a run of `@executor.task`; see `TaskScope`."""
 
-    activity: "Activity"
+    activity: Activity
     is_in_thread = False
 
     @property
@@ -111,7 +111,7 @@ class ShardTaskScope(abc.ABC):
     def is_ending(self) -> bool:
         """Whether the run was asked to end, or has ended."""
 
-    def of_caller(self) -> "ShardTaskScope | None":
+    def of_caller(self) -> ShardTaskScope | None:
         """Return this run or an earlier one of its shard, if the running code belongs to it."""
         if self.is_in_thread:  # the threads that it starts do not inherit its context
             return self if current_task() is None else None
@@ -132,7 +132,7 @@ class ShardTaskScope(abc.ABC):
         """Whether balancing should not wait for this work of the run."""
 
     @abc.abstractmethod
-    def admits(self, block: "Block") -> bool:
+    def admits(self, block: Block) -> bool:
         """Whether a new block may begin, if the shard is owned."""
 
     @abc.abstractmethod
@@ -151,7 +151,7 @@ class ShardTaskScope(abc.ABC):
         """Whether the running code belongs to this run, and does not just have its context."""
 
     @abc.abstractmethod
-    def interrupt(self, block: "Block") -> None:
+    def interrupt(self, block: Block) -> None:
         """End the run although this block is open."""
 
     @abc.abstractmethod
@@ -164,13 +164,13 @@ class ShardTaskScope(abc.ABC):
 
     # Only a run that infers what its task means needs these.
 
-    def note_refused_thread(self, block: "Block") -> None:  # noqa: B027
+    def note_refused_thread(self, block: Block) -> None:  # noqa: B027
         """Note that a thread is refused this block, even one without the run's context."""
 
     def note_stop_check(self) -> None:  # noqa: B027
         """Note that the current task has read `is_wanted_elsewhere`."""
 
-    def note_block_end(self, block: "Block", duration_s: float) -> None:  # noqa: B027
+    def note_block_end(self, block: Block, duration_s: float) -> None:  # noqa: B027
         """Record a block that was admitted, and has ended."""
 
     def note_closed(self) -> None:  # noqa: B027
@@ -308,7 +308,7 @@ class Activity:
             if isinstance(use, Block) and task and use.worker == weakref.ref(task):
                 use.is_held = True
 
-    def blocks_with_state(self) -> set["Block"]:
+    def blocks_with_state(self) -> set[Block]:
         """Return requests' open blocks of `Stored.use`, and those around them or inside them."""
         blocks = {use for use in self.requests() if isinstance(use, Block)}
         uses = {block for block in blocks if block.what == STATE_USE and not block.may_last}
@@ -350,7 +350,7 @@ class Activity:
         elif isinstance(error, Exception):
             self.has_block_failed = True
 
-    def is_refused_in_a_loop(self, block: "Block") -> bool:
+    def is_refused_in_a_loop(self, block: Block) -> bool:
         """Count a refusal. Return whether a run's task keeps catching them, and never awaits.
 
         Such a loop would block the event loop for ever, and with it the stop that cancels it.
@@ -551,7 +551,7 @@ class RequestBlocks(abc.ABC):
         self.open: Final[set[Block]] = set()
 
     @abc.abstractmethod
-    def admit_late(self, block: "Block") -> bool:
+    def admit_late(self, block: Block) -> bool:
         """Decide whether a block begins although its shard is stopping. Called in its thread."""
 
 

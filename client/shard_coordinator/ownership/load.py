@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field
 from types import TracebackType
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.contexts import is_measured
 from shard_coordinator._support.forks import register_after_fork
@@ -29,9 +29,6 @@ from shard_coordinator.ownership.unknown_threads import UnknownThreads
 
 # Limit on cached `Busy` objects, and on the shards tracked between two reports.
 HANDLES_MAX: Final = 100_000
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,7 +52,7 @@ class Busy:
 
     _is_response_time = False  # the middleware's sections get only the CPU of unknown threads
 
-    def __init__(self, recorder: "LoadRecorder", name: ShardName) -> None:
+    def __init__(self, recorder: LoadRecorder, name: ShardName) -> None:
         self._name: Final = name
         self._recorder: Final = recorder
         self._clock: Final = recorder._clock  # noqa: SLF001 - part of the recorder
@@ -126,7 +123,9 @@ class LoadRecorder:
         self._unreported: dict[str, dict[str, float]] = {}
         register_after_fork(self, LoadRecorder._after_fork)
 
-    def measure(self, shard: Shard | Key, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    def measure[T](
+        self, shard: Shard | Key, work: Coroutine[Any, Any, T]
+    ) -> Coroutine[Any, Any, T]:
         """Wrap a coroutine to charge its time to the shard. Await the result or run it as a task.
 
         Waiting at an `await` is not charged. Child tasks are, unless they get a new context. So is
@@ -136,7 +135,7 @@ class LoadRecorder:
         _require_coroutine(work)
         return Measured(work, self._threads.step_for(_name_of(shard, ""), begin_measuring))
 
-    def measurer(self, shard: Shard | Key) -> Callable[[Coroutine[Any, Any, T]], Awaitable[T]]:
+    def measurer[T](self, shard: Shard | Key) -> Callable[[Coroutine[Any, Any, T]], Awaitable[T]]:
         """Return a faster `measure` for one shard."""
         step = self._threads.step_for(_name_of(shard, ""), begin_measuring)
 
@@ -146,7 +145,7 @@ class LoadRecorder:
 
         return measure
 
-    def call(
+    def call[**P, T](
         self, shard: Shard | Key, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> T:
         """Call a plain function in this thread, with its CPU charged to the shard.

@@ -11,8 +11,8 @@ from typing import Final
 from shard_coordinator._support.contexts import job_attempt
 from shard_coordinator._support.frameworks.flask_sessions import free_last_connection
 from shard_coordinator._support.green_threads import running_loop
+from shard_coordinator._support.in_use import in_use_manager
 from shard_coordinator._support.thread_gate import thread_gate
-from shard_coordinator._support.wrong_with import in_use_manager
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.ownership.activity import STATE_USE, Activity, Block, ShardTaskScope
 from shard_coordinator.ownership.lease import Lease

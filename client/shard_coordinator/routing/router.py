@@ -17,7 +17,6 @@ from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import is_cancelling
-from shard_coordinator._support.timeouts import timeout
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.network import calls
 from shard_coordinator.network.connection import NOT_MODIFIED, Access, Connection, decoded_answer
@@ -197,7 +196,7 @@ class Router:
     async def ready(self, timeout_s: float | None = None) -> None:
         """Wait until a routing table is available. Raises `TimedOut`."""
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await self._is_ready.wait()
         except TimeoutError:
             cause = self._last_error or "the coordinator did not respond"

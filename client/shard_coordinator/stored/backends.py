@@ -5,13 +5,11 @@ import contextvars
 import dataclasses
 import enum
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from typing import Any, Final, Protocol, TypeVar
+from typing import Any, Final, Protocol
 
 from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.stored.entries import Entry, Loaded
-
-T = TypeVar("T")
 
 BATCH_MAX: Final = 500
 
@@ -112,7 +110,7 @@ class Backend(Protocol):
         ...
 
 
-def start_task(function: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
+def start_task[T](function: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
     """Run the function in a task without the caller's context, and never before this returns."""
     has_returned = False
 

@@ -1,13 +1,10 @@
 """Charges a shard for loading and saving its keys, which happens outside its measured code."""
 
 from collections.abc import Callable, Coroutine
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.user_code.thread_cpu import Measured, current
 from shard_coordinator.ownership.shard import Shard
-
-A = TypeVar("A")
-T = TypeVar("T")
 
 
 class Charges:
@@ -26,7 +23,7 @@ class Charges:
             cpu, _ = account
             self._step = cpu.step_for(self._name)
 
-    def call(self, function: Callable[[A], T], argument: A) -> T:
+    def call[A, T](self, function: Callable[[A], T], argument: A) -> T:
         """Call a function on the event loop."""
         account = current.thread.account
         if self._step is None or (account is not None and account[1] == self._name):
@@ -34,6 +31,6 @@ class Charges:
         result: T = self._step(function, argument)
         return result
 
-    def measure(self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
+    def measure[T](self, work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
         """Wrap a coroutine."""
         return work if self._step is None else Measured(work, self._step)

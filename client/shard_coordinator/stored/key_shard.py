@@ -4,7 +4,7 @@ import contextlib
 from collections.abc import Iterator
 from typing import Any, Final
 
-from shard_coordinator._support.wrong_with import in_use_manager
+from shard_coordinator._support.in_use import in_use_manager
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.shard import Shard, on_job
 from shard_coordinator.stored.entries import DELETION, Entry, Phase

@@ -6,7 +6,7 @@ import functools
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Final, Generic, TypedDict, TypeVar, Unpack, overload
+from typing import Any, Final, TypedDict, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.errors import Misdirected, Unavailable
@@ -37,14 +37,6 @@ from shard_coordinator.stored.values import (
 )
 from shard_coordinator.wire.hashing import shard_for
 
-T = TypeVar("T")
-if TYPE_CHECKING:  # the default keeps a bare `SqlStore` valid, and `typing` has none before 3.13
-    import typing_extensions
-
-    _Value = typing_extensions.TypeVar("_Value", default=Any)
-else:
-    _Value = TypeVar("_Value")
-
 
 class LimitOptions(TypedDict, total=False):
     """See `Stored` for their meanings."""
@@ -72,7 +64,7 @@ class _Opening:
         await self.leave()
 
 
-class Stored(Generic[T]):
+class Stored[T]:
     """Keeps a value per key in memory, and decides when to load and save it.
 
         carts = Stored(load_cart, save_cart)
@@ -309,7 +301,7 @@ def open_shard(
 
 
 @contextlib.asynccontextmanager
-async def use_for_job(stored: Stored[T], shard: Shard) -> AsyncIterator[StoredValue[T]]:
+async def use_for_job[T](stored: Stored[T], shard: Shard) -> AsyncIterator[StoredValue[T]]:
     """Load the shard's own key. The block ends once its changes are saved or discarded."""
     cache = stored._open_cache(shard)  # noqa: SLF001 - as above
     use: KeyUse[Entry] = KeyUse(may_confirm=False, saves_at_end=True)
@@ -354,7 +346,7 @@ def _require_functions(**functions: object) -> None:
             raise TypeError(f"`{name}` must be a function, got {type(function).__name__}")
 
 
-class SqlStore(Stored[_Value]):
+class SqlStore[Value = Any](Stored[Value]):
     """A `Stored` that keeps its values as JSON, in a fenced table that it creates.
 
     Args:
@@ -380,7 +372,7 @@ class SqlStore(Stored[_Value]):
         url: str | os.PathLike[str],
         *,
         default: object = ...,
-        type: type[_Value],
+        type: type[Value],
         keep_unknown: bool = ...,
         encode: Callable[[Any], Any] | None = ...,
         decode: Callable[[Any], Any] | None = ...,

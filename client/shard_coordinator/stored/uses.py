@@ -12,13 +12,11 @@ So it waits only for the uses that are `is_changing`, and only these pause for i
 import asyncio
 import functools
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec import Struct
 
 from shard_coordinator.ownership.store_reports import VALUE_LOST
-
-E = TypeVar("E")  # the record of a key
 
 PAUSE_S: Final = 0.1  # how long new uses wait while a snapshot waits for the running ones
 _ASSIGNED: Final = (
@@ -27,7 +25,7 @@ _ASSIGNED: Final = (
 )
 
 
-class KeyUse(Struct, Generic[E], eq=False):
+class KeyUse[E](Struct, eq=False):
     """A request or block that is using a key."""
 
     entry: E = cast("E", None)  # set when it begins; a deletion or a reload replaces it
@@ -83,7 +81,7 @@ class KeyUse(Struct, Generic[E], eq=False):
             self.task.cancel(VALUE_LOST)
 
 
-class Uses(Generic[E]):
+class Uses[E]:
     """The uses of one key, including those that wait for its load."""
 
     __slots__ = (

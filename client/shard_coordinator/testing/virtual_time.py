@@ -53,7 +53,7 @@ class VirtualTime:
         return self._now_s
 
     @classmethod
-    def shared(cls, loop: asyncio.AbstractEventLoop, limit_s: float) -> "VirtualTime":
+    def shared(cls, loop: asyncio.AbstractEventLoop, limit_s: float) -> VirtualTime:
         """Return the loop's virtual time, installing it if necessary. Pair with `give_back`."""
         selector = getattr(loop, "_selector", None)
         if isinstance(selector, _VirtualSelector):

@@ -7,7 +7,6 @@ from typing import Any, Final
 from urllib.parse import SplitResult, unquote, urlsplit
 
 from shard_coordinator._support.contexts import shared_context
-from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.network.transport import Response, TransportFailed
 
 # Matches an executor's own requests, but not operator actions on that executor.
@@ -130,7 +129,7 @@ class WireTransport:
         """Send a request. Raises `TransportFailed` if there is no response."""
         await self._begin()
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 return await self._wire.request(method, url, headers, body)
         except TimeoutError as error:
             message = f"no response within {timeout_s:.3g} s"

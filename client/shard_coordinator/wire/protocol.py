@@ -6,14 +6,12 @@ different versions work together. Requests omit default values.
 
 from dataclasses import dataclass
 from numbers import Integral, Real
-from typing import Final, Literal, TypeVar
+from typing import Final, Literal
 
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from shard_coordinator.wire.traffic import Traffic
-
-T = TypeVar("T")
 
 UNDECLARED_CAPACITY: Final = float("1")
 """The default capacity: equal to 1.0, but a distinct object. `omit_defaults` compares by identity,
@@ -30,7 +28,7 @@ class Cursor:
     revision: int
 
     @classmethod
-    def parse(cls, text: str) -> "Cursor":
+    def parse(cls, text: str) -> Cursor:
         """Parse `"<cluster id>:<revision>"`. Raises ValueError for any other text."""
         cluster_id, colon, digits = text.rpartition(":")
         is_number = digits.isascii() and digits.isdigit() and len(digits) <= _REVISION_DIGITS_MAX
@@ -444,6 +442,6 @@ def _plain_value(value: object) -> str | int | float:
     raise TypeError(f"cannot send a {type(value).__name__} to the coordinator")
 
 
-def decoded(body: bytes, record: type[T]) -> T:
+def decoded[T](body: bytes, record: type[T]) -> T:
     """Decode a record from JSON. Raises `msgspec.MsgspecError` if it is invalid."""
     return msgspec.json.decode(body, type=record)

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from aiohttp import web
@@ -30,8 +30,6 @@ from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.table import ShardsView
 from coordinator.core.tracking.loads.vanished import VanishedLoads
-
-T = TypeVar("T")
 
 PAGE_BYTES: Final = LIST_BYTES // 8
 """A page ends at this size, so that it fits in a restore request and in a log entry."""
@@ -165,7 +163,7 @@ def _record(shard: Shard, loads: VanishedLoads, *, is_temporary: bool) -> ShardR
     )
 
 
-def _batches(records: Iterable[T]) -> Iterator[tuple[T, ...]]:
+def _batches[T](records: Iterable[T]) -> Iterator[tuple[T, ...]]:
     batch: list[T] = []
     size = 0
     for record in records:

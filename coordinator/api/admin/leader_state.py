@@ -1,15 +1,13 @@
 """Gives handlers access to the leader's unreplicated state and its planner thread."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import ApiError
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import BusyError
-
-T = TypeVar("T")
 
 
 def leader_view(ctx: RequestContext[Any]) -> tuple[NamespaceState, SoftState]:
@@ -25,7 +23,7 @@ def soft_state_if_leader(ctx: RequestContext[Any]) -> SoftState | None:
     return leader_view(ctx)[1] if ctx.app.leader.is_leading else None
 
 
-async def run_simulation(ctx: RequestContext[Any], work: Callable[[], T]) -> T:
+async def run_simulation[T](ctx: RequestContext[Any], work: Callable[[], T]) -> T:
     """Run planner work in a thread. Fails with 429 while another simulation is running."""
     try:
         return await ctx.app.plan_worker.run_in_thread(work)

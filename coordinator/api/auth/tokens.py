@@ -97,7 +97,7 @@ class TokenStore:
         """The labels of all credentials."""
         return frozenset(credential.caller.label for credential in self.entries.values())
 
-    def missing_from(self, other: "TokenStore") -> dict[bytes | str, str]:
+    def missing_from(self, other: TokenStore) -> dict[bytes | str, str]:
         """Return the label of each entry that `other` lacks. A token with a new hash is one."""
         return {
             key: old.caller.label for key, old in self.entries.items() if key not in other.entries

@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 from urllib.parse import parse_qsl
 
 from aiohttp import web
@@ -49,8 +49,6 @@ NO_QUERY: Final[Mapping[str, str]] = {}
 _parse_cursor: Final = lru_cache(maxsize=64)(parse)
 """Parses a cursor. Results are cached because thousands of routers send the same one."""
 
-Body = TypeVar("Body")
-
 
 @lru_cache(maxsize=8)
 def _cluster_headers(
@@ -79,7 +77,7 @@ class AppContext:
     openapi: Callable[[], Awaitable[bytes]]
     response_budget: ResponseBudget
     routing_cache: RoutingCache = field(default_factory=RoutingCache)
-    before_handler: "Callable[[str, RequestContext[Any]], Awaitable[None]] | None" = None
+    before_handler: Callable[[str, RequestContext[Any]], Awaitable[None]] | None = None
     """Called with the operation id on the ordinary path. The development node sets it."""
     has_joined: bool = False
     """Whether the node has been ready since it started."""
@@ -251,7 +249,7 @@ class BaseContext:
 
 
 @dataclass(slots=True)
-class RequestContext(BaseContext, Generic[Body]):
+class RequestContext[Body](BaseContext):
     """A request on the ordinary path, with methods to build its response."""
 
     request: web.Request

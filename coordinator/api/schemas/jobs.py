@@ -29,7 +29,7 @@ class JobProgress(
     error_ms: UnixMs = 0  #: When it happened.
 
     @classmethod
-    def of(cls, key: str, record: JobRecord) -> "JobProgress":
+    def of(cls, key: str, record: JobRecord) -> JobProgress:
         """Convert the core's record."""
         return cls(key=key, **structs.asdict(record))
 

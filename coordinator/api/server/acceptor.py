@@ -97,7 +97,7 @@ class Acceptor:
                 return
             try:
                 connection, peer = listening.accept()
-            except (BlockingIOError, InterruptedError, ConnectionAbortedError):
+            except BlockingIOError, InterruptedError, ConnectionAbortedError:
                 return
             except OSError as error:
                 if error.errno not in _EXHAUSTED:

@@ -217,7 +217,7 @@ class HttpConnection(web.RequestHandler):
             async with asyncio.timeout(LINGER_S):
                 while size <= LINGER_BYTES and not body.at_eof():
                     size += len(await body.readany())
-        except (TimeoutError, web.RequestPayloadError):
+        except TimeoutError, web.RequestPayloadError:
             return False
         return body.at_eof()
 

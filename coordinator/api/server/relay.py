@@ -56,7 +56,7 @@ class _Batches(asyncio.Protocol):
         batch, self._batch, self._timer = self._batch, [], None
         self.stream.write(self._packer.pack(batch))
 
-    def _decode(self, data: bytes) -> "itertools.chain[Any]":
+    def _decode(self, data: bytes) -> itertools.chain[Any]:
         self._unpacker.feed(data)
         return itertools.chain.from_iterable(self._unpacker)
 

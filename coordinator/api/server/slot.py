@@ -15,22 +15,22 @@ TLS_SHUTDOWN_S: Final = 2.0
 class SlotOwner(Protocol):
     """Receives the events of connection slots."""
 
-    def on_handshake_done(self, slot: "ConnectionSlot") -> None:
+    def on_handshake_done(self, slot: ConnectionSlot) -> None:
         """Handle the end of a handshake, successful or not."""
 
-    def on_request(self, slot: "ConnectionSlot") -> None:
+    def on_request(self, slot: ConnectionSlot) -> None:
         """Handle a complete request header."""
 
-    def on_idle(self, slot: "ConnectionSlot") -> None:
+    def on_idle(self, slot: ConnectionSlot) -> None:
         """Handle a connection whose response has been sent."""
 
-    def on_strike(self, slot: "ConnectionSlot") -> None:
+    def on_strike(self, slot: ConnectionSlot) -> None:
         """Handle a rejected request, a failed handshake or a timeout."""
 
-    def on_linger(self, slot: "ConnectionSlot") -> None:
+    def on_linger(self, slot: ConnectionSlot) -> None:
         """Handle a connection that stays open only for the client to read the last response."""
 
-    def on_closed(self, slot: "ConnectionSlot") -> None:
+    def on_closed(self, slot: ConnectionSlot) -> None:
         """Handle a closed connection."""
 
 
@@ -88,7 +88,7 @@ class ConnectionSlot(ConnectionEvents):
 
     def begin(
         self,
-        make_protocol: Callable[["ConnectionSlot"], ConnectionProtocol],
+        make_protocol: Callable[[ConnectionSlot], ConnectionProtocol],
         tls: ssl.SSLContext | None,
     ) -> None:
         """Perform the TLS handshake, if any, and start serving."""

@@ -3,7 +3,7 @@
 Both serve the newest connection first, so an occasional client does not wait behind a flood.
 """
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from coordinator.api.auth.rate_limit import FailureCounter
 
@@ -11,10 +11,8 @@ STRIKES_MAX: Final = 300
 """Rejections per minute above which an address is throttled. A fleet of hundreds that hits a limit
 stays below this, while an attacker reaches it in a second."""
 
-Slot = TypeVar("Slot")
 
-
-class AddressThrottle(Generic[Slot]):
+class AddressThrottle[Slot]:
     """Paces new connections from addresses with many rejected requests.
 
     No address is blocked, because an attacker may share it with a legitimate fleet.
@@ -68,7 +66,7 @@ HANDSHAKE_GRACE_S: Final = 1.0
 trips."""
 
 
-class HandshakeQueue(Generic[Slot]):
+class HandshakeQueue[Slot]:
     """Limits concurrent TLS handshakes. At 1 ms each, a thousand would block the loop for 1 s."""
 
     def __init__(self) -> None:

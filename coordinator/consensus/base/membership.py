@@ -40,23 +40,23 @@ class Membership(msgspec.Struct, frozen=True):
         """The members that may campaign under this version or the next."""
         return frozenset(self.addresses) if self.is_learner_ready else self.voters
 
-    def at(self, configured: Mapping[str, str]) -> "Membership":
+    def at(self, configured: Mapping[str, str]) -> Membership:
         """Return the same list with the configured addresses, which may have been edited."""
         addresses = {name: configured.get(name, stored) for name, stored in self.addresses.items()}
         return replace(self, addresses=addresses)
 
-    def with_learner(self, name: str, address: str) -> "Membership":
+    def with_learner(self, name: str, address: str) -> Membership:
         """Return the next version, which adds a learner."""
         addresses = {**self.addresses, name: address}
         return replace(self, version=self.version + 1, addresses=addresses, learner=name)
 
-    def promoted(self) -> "Membership":
+    def promoted(self) -> Membership:
         """Return the next version, in which the learner is ready or, if it was ready, a voter."""
         if self.is_learner_ready:
             return replace(self, version=self.version + 1, learner=None, is_learner_ready=False)
         return replace(self, version=self.version + 1, is_learner_ready=True)
 
-    def without(self, name: str) -> "Membership":
+    def without(self, name: str) -> Membership:
         """Return the next version, which removes a member."""
         keeps_learner = self.learner != name
         return Membership(
@@ -90,5 +90,5 @@ def decode_entry(command: bytes) -> tuple[Membership | None, bytes]:
         return None, b""
     try:
         return msgspec.msgpack.decode(command[1:], type=tuple[Membership, bytes])
-    except (ValueError, msgspec.DecodeError, RecursionError):
+    except ValueError, msgspec.DecodeError, RecursionError:
         return None, b""

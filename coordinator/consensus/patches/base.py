@@ -6,7 +6,7 @@ Message hooks run in patch order. A hook that returns None drops the message.
 import random
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
-from typing import Any, ClassVar, Protocol, TypeVar
+from typing import Any, ClassVar, Protocol
 
 from coordinator.consensus.base.adapter import Member
 from coordinator.consensus.base.codec import Message
@@ -21,7 +21,6 @@ from coordinator.consensus.transport.connection import LinkPolicy
 MessageFilter = Callable[[str, Message], Message | None]
 """Takes (peer, message) and returns the message to pass on, or None to drop it."""
 MessageObserver = Callable[[str, Message], None]
-Hook = TypeVar("Hook")
 
 
 @dataclass(slots=True)
@@ -150,7 +149,7 @@ def overrides(patch: RaftPatch, hook: str) -> bool:
     return getattr(type(patch), hook) is not getattr(RaftPatch, hook)
 
 
-def group_hooks(tables: Iterable[Mapping[str, Hook]]) -> dict[str, tuple[Hook, ...]]:
+def group_hooks[Hook](tables: Iterable[Mapping[str, Hook]]) -> dict[str, tuple[Hook, ...]]:
     """Group the hooks of several patches by message type, preserving their order."""
     hooks: dict[str, tuple[Hook, ...]] = {}
     for table in tables:

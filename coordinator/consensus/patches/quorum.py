@@ -7,7 +7,7 @@ index is advanced here, in one operation instead of PySyncObj's loop over each e
 """
 
 from collections.abc import Collection, Iterable, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.consensus.base.adapter import CANDIDATE, CallbackTransport, Member
 from coordinator.consensus.base.codec import Message
@@ -16,8 +16,6 @@ from coordinator.consensus.patches.adaptive_timeout import AdaptiveTimeout
 from coordinator.consensus.patches.engine import Engine
 
 MAJORITY: Final = Member("")
-
-_Number = TypeVar("_Number", int, float)
 
 
 class MemberCache(dict[str, Member]):
@@ -135,7 +133,9 @@ class Quorum:
         """On the leader, when a majority last responded. Infinite for a single voter."""
         return self._reached(self._engine.response_times, float("inf"))
 
-    def _reached(self, values: Mapping[Member, _Number], own: _Number) -> _Number:
+    def _reached[Number: (int, float)](
+        self, values: Mapping[Member, Number], own: Number
+    ) -> Number:
         """Return the highest value that a majority has reached."""
         ranked = sorted([values[peer] for peer in self._voting_peers] + [own], reverse=True)
         return ranked[len(self.voters) // 2]

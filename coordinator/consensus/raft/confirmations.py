@@ -67,7 +67,7 @@ class Confirmation:
     __slots__ = ("_tracker", "callback", "deadline_s")
 
     def __init__(
-        self, tracker: "Confirmations", callback: ConfirmationCallback, deadline_s: float
+        self, tracker: Confirmations, callback: ConfirmationCallback, deadline_s: float
     ) -> None:
         self._tracker = tracker
         self.callback = callback

@@ -51,7 +51,7 @@ class CommitRecord(NamedTuple):
     others_sum: int
     """The same for the term, vote and notes, and for the name of the current snapshot."""
 
-    def after_append(self, index: int, added_sum: int) -> "CommitRecord":
+    def after_append(self, index: int, added_sum: int) -> CommitRecord:
         """Return the record after a commit that has only added entries, up to `index`."""
         entries_sum = self.entries_sum + added_sum
         return CommitRecord(self.generation, index, entries_sum, self.others_sum)

@@ -93,7 +93,7 @@ _CHECKPOINTED_NOTES: Final = frozenset({"members", "moved"})
 """Notes whose changes are checkpointed at once, so that `read_notes` sees them."""
 
 
-def open_journal(folder: str, node: str) -> "JournalFile":
+def open_journal(folder: str, node: str) -> JournalFile:
     """Open or create the node's journal in `folder`. Raises JournalRefused."""
     path = Path(folder) / FILE_NAME
     lock = _lock(Path(folder))

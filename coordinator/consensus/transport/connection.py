@@ -87,7 +87,7 @@ class LinkOwner(Protocol):
     ) -> Rejection | None:
         """Return why the hello is rejected, or None to accept it."""
 
-    def is_redundant(self, link: "Link", peer: str) -> bool:
+    def is_redundant(self, link: Link, peer: str) -> bool:
         """Return whether an established link to `peer` takes precedence over `link`."""
 
     def hello_to(self, peer: str) -> Hello:
@@ -96,16 +96,16 @@ class LinkOwner(Protocol):
     def on_rejected(self, peer: str, rejection: Rejection) -> None:
         """Handle a hello that either side rejected."""
 
-    def add_unidentified(self, link: "Link") -> None:
+    def add_unidentified(self, link: Link) -> None:
         """Register an inbound connection that has not identified itself yet."""
 
-    def link_up(self, link: "Link", hello: Hello) -> None:
+    def link_up(self, link: Link, hello: Hello) -> None:
         """Register a link that completed its handshake."""
 
-    def link_down(self, link: "Link", *, was_up: bool) -> None:
+    def link_down(self, link: Link, *, was_up: bool) -> None:
         """Unregister a closed link."""
 
-    def deliver(self, link: "Link", message: Message) -> None:
+    def deliver(self, link: Link, message: Message) -> None:
         """Handle a message from an identified peer."""
 
     def after_read(self) -> None:

@@ -41,7 +41,7 @@ class Stream(asyncio.Transport):
     ConnectionResetError if the stream or the link was aborted.
     """
 
-    def __init__(self, owner: "Multiplexer", number: int, protocol: asyncio.Protocol) -> None:
+    def __init__(self, owner: Multiplexer, number: int, protocol: asyncio.Protocol) -> None:
         super().__init__({"peername": owner.peer_address})
         self.number = number
         self.is_urgent = False

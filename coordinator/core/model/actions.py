@@ -6,7 +6,7 @@ Expiry uses the wall clock. A wrong clock ends an action early or late, but cann
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from enum import StrEnum
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.core.model.drained import DRAIN_RESULTS_FORMAT
 from coordinator.core.model.formats import STANDBY_FORMAT, since_format
@@ -91,9 +91,6 @@ class UndoState:
     policy_version: int = 0
 
 
-_Action = TypeVar("_Action", Drain, Cordon)
-
-
 def targets_of(executor: Executor) -> tuple[Target, ...]:
     """Return the targets that include the executor, narrowest first."""
     return (
@@ -103,7 +100,9 @@ def targets_of(executor: Executor) -> tuple[Target, ...]:
     )
 
 
-def find_covering(actions: Mapping[Target, _Action], executor: Executor) -> _Action | None:
+def find_covering[Action: (Drain, Cordon)](
+    actions: Mapping[Target, Action], executor: Executor
+) -> Action | None:
     """Return the executor's own drain or cordon, or else that of its host or zone."""
     if not actions:  # The usual case; this runs on every heartbeat.
         return None

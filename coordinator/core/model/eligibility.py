@@ -32,7 +32,7 @@ class Usage(NamedTuple):
     shards: int = 0
     memory: int = 0
 
-    def plus(self, shards: int, memory: int) -> "Usage":
+    def plus(self, shards: int, memory: int) -> Usage:
         """Return the usage with more shards, or with fewer if the arguments are negative."""
         return Usage(*self[:3], self.shards + shards, self.memory + memory)
 

@@ -50,7 +50,7 @@ class SavedLoads:
     past: tuple[BalancePoint, ...] = ()
     """One point per checkpoint, oldest first."""
 
-    def with_points(self, points: Iterable[BalancePoint]) -> "SavedLoads":
+    def with_points(self, points: Iterable[BalancePoint]) -> SavedLoads:
         """Return a copy with points appended to the balance history."""
         return replace(self, past=(*self.past, *points))
 
@@ -85,7 +85,7 @@ def unpack_chunk(chunk: bytes) -> list[LoadEntry]:
             return []
         means = struct.unpack_from(f"<{count}f", raw, _COUNT.size)
         weights = struct.unpack_from(f"<{count}H", raw, _COUNT.size + 4 * count)
-    except (zlib.error, struct.error, UnicodeDecodeError):
+    except zlib.error, struct.error, UnicodeDecodeError:
         return []
     return [
         (key, mean, weight / _WEIGHT_ONE)

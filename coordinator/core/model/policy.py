@@ -7,7 +7,7 @@ view, and run `make rewrite`.
 
 from dataclasses import dataclass, field, fields
 from enum import StrEnum
-from typing import Annotated, Final, TypeVar
+from typing import Annotated, Final
 
 from msgspec import Meta
 
@@ -25,17 +25,16 @@ MASS_FAILURE_HOLD_S: Final = 60.0
 """The defaults of the policy fields with these names."""
 
 _DAY_S: Final = 86_400.0
-_T = TypeVar("_T")
 
 
-def _setting(
-    default: _T,
+def _setting[T](
+    default: T,
     description: str,
     *,
     since: int = FIRST_FORMAT,
     null_alias: str = "",
     **bounds: float,
-) -> _T:
+) -> T:
     """Declare a policy field.
 
     `since` is the storage format that introduced it; see `formats`. `null_alias` is a word accepted

@@ -80,7 +80,7 @@ class ShardState(StrEnum):
     PARKED = "parked"
 
 
-# For loops over many shards: Python 3.11 takes 0.1 us to read a member from an enum class.
+# For loops over many shards: reading a member from its enum class takes twice as long.
 VACANT: Final = ShardState.VACANT
 OWNED: Final = ShardState.OWNED
 HANDOFF_STATES: Final = (ShardState.PREPARING, ShardState.RELEASING)
@@ -135,14 +135,14 @@ class Marks:
     reserved: str | None = None
     strikes: tuple[Strike, ...] = ()
 
-    def changed(self, changes: dict[str, Any]) -> "Marks":
+    def changed(self, changes: dict[str, Any]) -> Marks:
         """Return marks with these fields replaced, reusing `UNMARKED` if all have defaults."""
         if all(getattr(self, name) == value for name, value in changes.items()):
             return self
         marks = replace(self, **changes)
         return UNMARKED if marks == UNMARKED else marks
 
-    def settled(self) -> "Marks":
+    def settled(self) -> Marks:
         """Return marks without the handoff and reservation fields."""
         if self is UNMARKED or (
             self.target is None
@@ -198,13 +198,13 @@ class Shard(Struct, frozen=True, gc=False):
     with this, because `epoch` was newly issued."""
     marks: Marks = UNMARKED
 
-    def replace(self, **changes: Any) -> "Shard":
+    def replace(self, **changes: Any) -> Shard:
         """Return a copy with these fields replaced."""
         if marked := {name: changes.pop(name) for name in changes.keys() & _MARKS}:
             changes["marks"] = changes.get("marks", self.marks).changed(marked)
         return structs.replace(self, **changes)
 
-    def with_marks(self, marks: Marks) -> "Shard":
+    def with_marks(self, marks: Marks) -> Shard:
         """Return a copy with other marks. This is much faster than `replace`."""
         return structs.replace(self, marks=marks)
 

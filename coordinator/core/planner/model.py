@@ -126,7 +126,7 @@ class ShardLoads:
     """Load of the heaviest shard."""
 
     @classmethod
-    def of(cls, keys: Collection[str], loads: Sequence[float]) -> "ShardLoads":
+    def of(cls, keys: Collection[str], loads: Sequence[float]) -> ShardLoads:
         """Build the record, computing `total` and `top`."""
         return cls(keys, loads, fsum(loads), max(loads, default=0.0))
 
@@ -162,7 +162,7 @@ class Holdings:
     """Those of `bans` that are due to lists of keys. Only explanations tell them apart."""
 
     @classmethod
-    def of(cls, shards_by_executor: Mapping[str, Sequence[PlanShard]]) -> "Holdings":
+    def of(cls, shards_by_executor: Mapping[str, Sequence[PlanShard]]) -> Holdings:
         """Build holdings from individual shard records."""
         shards = [shard for owned in shards_by_executor.values() for shard in owned]
         return cls(

@@ -69,7 +69,7 @@ class _Search:
                 yield from self._relieve(source, load)
         return StopReason.BUDGET if self._is_limited else StopReason.NOTHING_WORTH_IT
 
-    def _relieve(self, source: int, wanted: float) -> Generator[None, None, None]:
+    def _relieve(self, source: int, wanted: float) -> Generator[None]:
         state = self._state
         before, least = state.loads[source], self._lightest_to_move(source)
         yield from self._shed(source, least, wanted)
@@ -91,7 +91,7 @@ class _Search:
 
     def _shed(
         self, source: int, least: float, wanted: float, *, to_last_resorts: bool = False
-    ) -> Generator[None, None, None]:
+    ) -> Generator[None]:
         """Move about `wanted`, in shards that fit elsewhere and are no lighter than `least`."""
         state = self._state
         while wanted > 0.0:

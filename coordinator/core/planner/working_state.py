@@ -31,18 +31,18 @@ class MovableShards:
     keys: list[str] = field(default_factory=list)
     least_memory: int = 0
     """A lower bound on the memory of each shard."""
-    _subsets: "dict[str | None, MovableShards]" = field(default_factory=dict)
+    _subsets: dict[str | None, MovableShards] = field(default_factory=dict)
     """By executor, the shards that are not banned from it. Under None, the unconnected ones."""
 
-    def unconnected(self, connected: Container[str]) -> "MovableShards":
+    def unconnected(self, connected: Container[str]) -> MovableShards:
         """Return the shards that are not in `connected`. Cached."""
         return self._subset(None, (key not in connected for key in self.keys))
 
-    def unbanned(self, target: str, bans: Mapping[str, Container[str]]) -> "MovableShards":
+    def unbanned(self, target: str, bans: Mapping[str, Container[str]]) -> MovableShards:
         """Return the shards that are not banned from the target. Cached."""
         return self._subset(target, (target not in bans.get(key, ()) for key in self.keys))
 
-    def _subset(self, name: str | None, is_kept: Iterable[bool]) -> "MovableShards":
+    def _subset(self, name: str | None, is_kept: Iterable[bool]) -> MovableShards:
         if name not in self._subsets:
             kept = list(is_kept)
             self._subsets[name] = MovableShards(
@@ -102,7 +102,7 @@ class WorkingState:
         self.candidates = self.targets
         """The targets that the next step may use. A search may narrow them."""
 
-    def clone(self) -> "WorkingState":
+    def clone(self) -> WorkingState:
         """Return a copy whose loads change independently."""
         clone = copy(self)
         clone.loads = list(self.loads)
@@ -114,7 +114,7 @@ class WorkingState:
 
     def with_rules(
         self, may_move: Callable[[ShardHold | None], bool], *, has_bans: bool = True
-    ) -> "WorkingState":
+    ) -> WorkingState:
         """Return a read-only view with different rules for which shards may move."""
         view = copy(self)
         view.may_move, view.movable_cache = may_move, {}

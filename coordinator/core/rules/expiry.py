@@ -6,7 +6,7 @@ Each rule rechecks the state, because an action may have changed since the leade
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.core.commands import Applied, ExpireActions, FinishDrains, Outcome
 from coordinator.core.model.actions import Cordon, Drain, Target
@@ -20,8 +20,6 @@ EXPIRED: Final = "expired"
 
 EXPIRED_MAX: Final = 1_000
 """Actions of each kind that one command expires, which takes a few milliseconds."""
-
-_Action = TypeVar("_Action", Drain, Cordon)
 
 
 def finish_drains(txn: Transaction, command: FinishDrains) -> Outcome:
@@ -72,9 +70,9 @@ def expire_actions(txn: Transaction, command: ExpireActions) -> Outcome:
     return Applied(count=len(drains) + len(cordons) + pins + is_resumed)
 
 
-def _find_expired(
-    actions: Iterable[tuple[Target, _Action]], now_ms: int
-) -> list[tuple[Target, _Action]]:
+def _find_expired[Action: (Drain, Cordon)](
+    actions: Iterable[tuple[Target, Action]], now_ms: int
+) -> list[tuple[Target, Action]]:
     expired = (
         (target, action)
         for target, action in actions

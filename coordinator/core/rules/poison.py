@@ -44,7 +44,7 @@ class CrashStrikes:
     """Shared marks for previously unmarked shards, by `Strike.is_fresh`."""
 
     @classmethod
-    def of(cls, executor: str, removal: PendingRemoval) -> "CrashStrikes | None":
+    def of(cls, executor: str, removal: PendingRemoval) -> CrashStrikes | None:
         """Return the crash, or None if the removal does not count as one."""
         if not removal.is_crash:
             return None

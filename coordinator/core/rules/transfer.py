@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 from coordinator.core.commands import (
     Applied,
@@ -30,8 +29,6 @@ from coordinator.core.model.types import ClaimWindow, NamespaceKind
 from coordinator.core.rules import admin, jobs, shards, standby
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
-
-_Action = TypeVar("_Action", Drain, Cordon)
 
 
 def import_shards(txn: Transaction, command: ImportShards) -> Outcome:
@@ -178,9 +175,9 @@ def _merge_shard(txn: Transaction, shard: Shard, row: ImportedShard, by: str) ->
         shards.park(txn, park)
 
 
-def _missing(
-    txn: Transaction, saved: Iterable[_Action], existing: Mapping[Target, _Action]
-) -> dict[Target, _Action]:
+def _missing[Action: (Drain, Cordon)](
+    txn: Transaction, saved: Iterable[Action], existing: Mapping[Target, Action]
+) -> dict[Target, Action]:
     return {
         (action.kind, action.target): action
         for action in saved

@@ -2,23 +2,20 @@
 
 from collections.abc import Mapping
 from heapq import heapify, heappop
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.core.model.shard import Shard
 
 SORTED_MAX: Final = 2_000
 """Up to this many keys are sorted at once. A heap spreads the work for more over the batches."""
 
-_Name = TypeVar("_Name")
-_Value = TypeVar("_Value")
 
-
-def index_add(index: dict[_Name, dict[str, None]], name: _Name, key: str) -> None:
+def index_add[Name](index: dict[Name, dict[str, None]], name: Name, key: str) -> None:
     """Add a key to a group. An existing key keeps its position."""
     index.setdefault(name, {})[key] = None
 
 
-def index_remove(index: dict[_Name, dict[str, _Value]], name: _Name, key: str) -> None:
+def index_remove[Name, Value](index: dict[Name, dict[str, Value]], name: Name, key: str) -> None:
     """Remove a key, and its group if that becomes empty. Raises KeyError if it is absent."""
     keys = index[name]
     del keys[key]

@@ -602,7 +602,7 @@ class NamespaceState:
         )
 
     @classmethod
-    def from_image(cls, image: NamespaceImage) -> "NamespaceState":
+    def from_image(cls, image: NamespaceImage) -> NamespaceState:
         """Restore a namespace and rebuild its indexes."""
         state = cls(image.info, image.revision)
         state.events.forgotten, state.saved_loads = image.forgotten, image.loads

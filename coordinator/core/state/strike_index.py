@@ -8,16 +8,13 @@ from collections import Counter
 from collections.abc import Hashable, Iterable, Iterator, Mapping
 from itertools import groupby
 from operator import attrgetter
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState, StrikeKind
 from coordinator.core.state.indexes import index_add, index_remove
 
 LISTED_CRASHES_MIN: Final = 2
 """Shards with fewer crashes are counted but not listed. No poison threshold is lower."""
-
-
-_Name = TypeVar("_Name", bound=Hashable)
 
 
 def crashes_of(shard: Shard) -> int:
@@ -171,7 +168,7 @@ def _update_keys(index: dict[str, None], keys: list[str], sign: int) -> None:
             del index[key]
 
 
-def _update_count(counts: Counter[_Name], name: _Name, delta: int) -> None:
+def _update_count[Name: Hashable](counts: Counter[Name], name: Name, delta: int) -> None:
     count = counts[name] + delta
     if count:
         counts[name] = count

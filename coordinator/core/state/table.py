@@ -8,7 +8,7 @@ restoring a snapshot.
 
 from collections.abc import ItemsView, Iterable, Iterator, Mapping, MutableMapping, ValuesView
 from itertools import chain
-from typing import Final, Protocol, TypeVar, overload
+from typing import Final, Protocol, overload
 from zlib import crc32
 
 from coordinator.core.model.shard import Shard
@@ -25,8 +25,6 @@ _BOUNDS: Final = [43 * part + 21 * part * part // PARTS for part in range(PARTS 
 the same result on every machine."""
 _PARTS: Final = bytes(part for part in range(PARTS) for _ in range(*_BOUNDS[part : part + 2]))
 """The partition number of each slot."""
-_Record = TypeVar("_Record")
-_Default = TypeVar("_Default")
 _MISSING: Final = object()
 _NEW: Final = Shard(key="")
 """Stands for any never assigned shard in a view. A first placement is faster than a snapshot, which
@@ -38,20 +36,20 @@ def part_of(name: str) -> int:
     return _PARTS[crc32(name.encode()) & _MASK]
 
 
-class Table(MutableMapping[str, _Record]):
+class Table[Record](MutableMapping[str, Record]):
     """A mapping split into partitions. A lookup takes 0.2 us longer than in a `dict`."""
 
     __slots__ = ("parts",)
 
     def __init__(self) -> None:
-        self.parts: tuple[dict[str, _Record], ...] = tuple({} for _ in range(PARTS))
+        self.parts: tuple[dict[str, Record], ...] = tuple({} for _ in range(PARTS))
 
     # `part_of` is inlined below, because a call would double the cost of these methods.
 
-    def __getitem__(self, name: str) -> _Record:
+    def __getitem__(self, name: str) -> Record:
         return self.parts[_PARTS[crc32(name.encode()) & _MASK]][name]
 
-    def __setitem__(self, name: str, record: _Record) -> None:
+    def __setitem__(self, name: str, record: Record) -> None:
         self.parts[_PARTS[crc32(name.encode()) & _MASK]][name] = record
 
     def __delitem__(self, name: str) -> None:
@@ -70,20 +68,20 @@ class Table(MutableMapping[str, _Record]):
         return chain.from_iterable(self.parts)
 
     @overload
-    def get(self, name: str) -> _Record | None: ...
+    def get(self, name: str) -> Record | None: ...
 
     @overload
-    def get(self, name: str, default: _Record | _Default) -> _Record | _Default: ...
+    def get[Default](self, name: str, default: Record | Default) -> Record | Default: ...
 
     def get(self, name: str, default: object = None) -> object:
         """Return the record, or the default."""
         return self.parts[_PARTS[crc32(name.encode()) & _MASK]].get(name, default)
 
     @overload
-    def pop(self, name: str) -> _Record: ...
+    def pop(self, name: str) -> Record: ...
 
     @overload
-    def pop(self, name: str, default: _Record | _Default) -> _Record | _Default: ...
+    def pop[Default](self, name: str, default: Record | Default) -> Record | Default: ...
 
     def pop(self, name: str, default: object = _MISSING) -> object:
         """Remove and return a record. Raises KeyError if it is absent and there is no default."""
@@ -93,49 +91,46 @@ class Table(MutableMapping[str, _Record]):
             part.clear()  # An empty dict keeps its memory: 40 MB per million keys.
         return record
 
-    def parts_of(self, names: Iterable[str]) -> list[dict[str, _Record]]:
+    def parts_of(self, names: Iterable[str]) -> list[dict[str, Record]]:
         """Return the partition of each key, to read and write many keys without a call for each."""
         parts = self.parts
         return [parts[_PARTS[crc32(name.encode()) & _MASK]] for name in names]
 
-    def get_all(self, names: Iterable[str]) -> list[_Record]:
+    def get_all(self, names: Iterable[str]) -> list[Record]:
         """Return the records of these keys. Raises KeyError if one is absent."""
         parts = self.parts
         return [parts[_PARTS[crc32(name.encode()) & _MASK]][name] for name in names]
 
-    def values(self) -> ValuesView[_Record]:
+    def values(self) -> ValuesView[Record]:
         """Return the records in iteration order."""
         return _Values(self)
 
-    def items(self) -> ItemsView[str, _Record]:
+    def items(self) -> ItemsView[str, Record]:
         """Return (key, record) pairs in iteration order."""
         return _Items(self)
 
 
-class _Values(ValuesView[_Record]):
+class _Values[Record](ValuesView[Record]):
     """A table's values, read from its partitions without a lookup per key."""
 
     __slots__ = ()
-    _mapping: Table[_Record]
+    _mapping: Table[Record]
 
-    def __iter__(self) -> Iterator[_Record]:
+    def __iter__(self) -> Iterator[Record]:
         return chain.from_iterable(part.values() for part in self._mapping.parts)
 
 
-class _Items(ItemsView[str, _Record]):
+class _Items[Record](ItemsView[str, Record]):
     """A table's items, read from its partitions without a lookup per key."""
 
     __slots__ = ()
-    _mapping: Table[_Record]
+    _mapping: Table[Record]
 
-    def __iter__(self) -> Iterator[tuple[str, _Record]]:
+    def __iter__(self) -> Iterator[tuple[str, Record]]:
         return chain.from_iterable(part.items() for part in self._mapping.parts)
 
 
-_Key = TypeVar("_Key")
-
-
-def merge(table: dict[_Key, _Record], changed: Mapping[_Key, _Record | None]) -> None:
+def merge[Key, Record](table: dict[Key, Record], changed: Mapping[Key, Record | None]) -> None:
     """Apply changes to a dictionary. A value of None deletes the key."""
     for key, value in changed.items():
         if value is None:

@@ -149,7 +149,7 @@ class Run:
                     call.outcome = Outcome.REFUSED
         except aiohttp.ClientConnectorError:
             call.outcome = Outcome.REFUSED
-        except (aiohttp.ClientError, TimeoutError):
+        except aiohttp.ClientError, TimeoutError:
             pass
         call.ended_at = time.monotonic()
         self.calls.append(call)

@@ -88,7 +88,7 @@ async def serve(socket):
     try:
         await socket.send_text(WORKER)
         await handlers[socket.path_params["room"].partition("-")[0]](socket)
-    except* (WebSocketDisconnect, RuntimeError):  # some servers raise the latter at a late send
+    except* WebSocketDisconnect, RuntimeError:  # some servers raise the latter at a late send
         pass
     await asyncio.sleep(0.01)
     record(shard, "left", name)

@@ -98,7 +98,7 @@ class Client:
             if self.route == "websocket":
                 return await self._use_websocket(url, headers)
             return await self._request(url, headers)
-        except (aiohttp.ClientError, ConnectionError):
+        except aiohttp.ClientError, ConnectionError:
             return Result.RECONNECT if self.kind == "GET event stream" else Result.ERROR
         finally:
             self._is_under_way.set()

@@ -65,7 +65,6 @@ class Server:
         with contextlib.suppress(OSError, EOFError), contextlib.ExitStack() as stack:
             stack.callback(writer.transport.abort)
             if self.tls:
-                writer.transport.pause_reading()  # Python 3.11.2 ignores this in `accept`
                 await self.may_shake_hands.wait()
                 await writer.start_tls(self.tls)
             while head := await reader.readuntil(b"\r\n\r\n"):

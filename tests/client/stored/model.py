@@ -137,7 +137,7 @@ class Model:
                 raise
             asyncio.current_task().uncancel()
             self.counts["cancelled"] += 1
-        except (ShardCoordinatorError, InjectedError, TimeoutError):
+        except ShardCoordinatorError, InjectedError, TimeoutError:
             self.counts["errors"] += 1
 
     def append(self, key, value):

@@ -74,7 +74,6 @@ async def test_a_cancelled_stop_retries_for_as_long_as_its_lease_is_held(store, 
     assert len(store.values) == count
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 async def test_an_eager_task_factory_changes_nothing(store):
     asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
     async with opened(store, in_batches=True) as keys:

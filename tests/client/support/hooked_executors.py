@@ -4,8 +4,6 @@ import asyncio
 
 from shard_coordinator import Executor, LoadRecorder
 
-EAGER = getattr(asyncio, "eager_task_factory", None)
-
 
 async def wait_forever(_shard):
     await asyncio.Event().wait()

@@ -10,7 +10,7 @@ import pytest
 
 from shard_coordinator import LoadRecorder
 from shard_coordinator.testing import LocalCluster
-from tests.client.support.hooked_executors import EAGER, executor_with, wait_forever
+from tests.client.support.hooked_executors import executor_with, wait_forever
 
 
 def own_factory(loop, work, **options):
@@ -22,7 +22,7 @@ def hooks():
     return loop.get_task_factory(), loop.run_in_executor, sys.get_asyncgen_hooks().firstiter
 
 
-@pytest.mark.parametrize("factory", dict.fromkeys([None, own_factory, EAGER]))
+@pytest.mark.parametrize("factory", [None, own_factory, asyncio.eager_task_factory])
 async def test_the_last_executor_restores_the_loop(factory):
     loop = asyncio.get_running_loop()
     async with LocalCluster(shard_count=1) as cluster:
@@ -46,7 +46,7 @@ async def test_a_factory_that_the_program_sets_later_stays():
         assert hooks()[0] is own_factory
 
 
-@pytest.mark.parametrize("factory", dict.fromkeys([None, EAGER]))
+@pytest.mark.parametrize("factory", [None, asyncio.eager_task_factory])
 async def test_httpx_works_and_only_anyios_tasks_do_not_start_eagerly(factory):
     started = []
 

@@ -1,7 +1,6 @@
 """The default name, and what a beginner is told after a mistake."""
 
 import asyncio
-import contextlib
 import logging
 import os
 import socket
@@ -112,28 +111,6 @@ async def test_only_an_executor_without_any_source_of_shards_gets_a_hint(caplog,
 def test_a_hint_is_visible_without_a_log_handler(level, output, capsys):
     log_hint(logging.RootLogger(level), "a %s", "b")
     assert capsys.readouterr().err == output
-
-
-async def test_the_wrong_kind_of_with_names_the_right_one():
-    def remedy(text):
-        return pytest.raises(TypeError, match=f"{text}|Did you mean")  # Python 3.14 has its own
-
-    with remedy("without `async`"):
-        async with LoneShard("acme").in_use():
-            pass
-    with remedy("import this class from `shard_coordinator`"):
-        async with blocking.Executor(namespace="jobs"):
-            pass
-    with remedy("write `async with executor:`"), Executor(namespace="jobs"):
-        pass
-
-
-def test_code_that_accepts_both_kinds_of_context_manager_is_not_misled():
-    block, executor = LoneShard("acme").in_use(), Executor(namespace="jobs")
-    assert not hasattr(block, "__aenter__")
-    assert not isinstance(block, contextlib.AbstractAsyncContextManager)
-    assert not hasattr(type(executor), "__enter__")
-    assert not isinstance(executor, contextlib.AbstractContextManager)
 
 
 def test_in_use_is_also_a_decorator():

@@ -82,7 +82,7 @@ async def use_executor_decorator() -> None:
     executor = Executor(ENDPOINTS, namespace="jobs", name="jobs-1")
 
     @executor.shard
-    async def run(shard: Shard) -> AsyncGenerator[None, None]:
+    async def run(shard: Shard) -> AsyncGenerator[None]:
         await on_start(shard)
         yield
 
@@ -151,7 +151,7 @@ def use_blocking() -> None:
     executor = blocking.Executor(ENDPOINTS, namespace="jobs", name="jobs-1")
 
     @executor.shard
-    def run(shard: Shard) -> Generator[None, None, None]:
+    def run(shard: Shard) -> Generator[None]:
         on_stop(shard)
         yield
 

@@ -113,7 +113,7 @@ async def bytes_in_reply_to_hello_from_n2(n1: LoneMember, tls):
         client = await n1.connect(tls)
         client.send_hello(hello_from("n2"))
         return await client.read_until_closed()
-    except (ssl.SSLError, ConnectionResetError):
+    except ssl.SSLError, ConnectionResetError:
         return b""
 
 

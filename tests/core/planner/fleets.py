@@ -58,7 +58,7 @@ class Fleet:
         loads = self.loads
         return [loads[executor.name] / executor.capacity for executor in self.executors]
 
-    def with_executors_changed(self, *names: str, **changes: Any) -> "Fleet":
+    def with_executors_changed(self, *names: str, **changes: Any) -> Fleet:
         """Change fields of the named executors."""
         executors = [
             replace(executor, **changes) if executor.name in names else executor
@@ -66,7 +66,7 @@ class Fleet:
         ]
         return Fleet(tuple(executors), self.shards)
 
-    def with_shards_changed(self, *keys: str, **changes: Any) -> "Fleet":
+    def with_shards_changed(self, *keys: str, **changes: Any) -> Fleet:
         """Change fields of the shards with these keys."""
         shards = {}
         for name, owned in self.shards.items():
@@ -75,11 +75,11 @@ class Fleet:
             ]
         return Fleet(self.executors, shards)
 
-    def with_all_shards_changed(self, *, on: str, **changes: Any) -> "Fleet":
+    def with_all_shards_changed(self, *, on: str, **changes: Any) -> Fleet:
         """Change fields of all shards on one executor."""
         return self.with_shards_changed(*(shard.key for shard in self.shards[on]), **changes)
 
-    def after_moves(self, moves: Sequence[Move]) -> "Fleet":
+    def after_moves(self, moves: Sequence[Move]) -> Fleet:
         shards = {name: list(owned) for name, owned in self.shards.items()}
         for move in moves:
             shard = next(shard for shard in shards[move.source] if shard.key == move.key)

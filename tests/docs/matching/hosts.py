@@ -89,7 +89,7 @@ async def kit_host(name, port):
                 result = await page[f"{verb}_anywhere"](key, argument)
         except Misdirected:
             return web.Response(status=421)
-        except (ShardParked, Unavailable):
+        except ShardParked, Unavailable:
             return web.Response(status=503)
         return web.Response(status=204) if result is None else web.json_response(result)
 

@@ -24,7 +24,7 @@ CUTS_LINK: Final = frozenset({Fault.NO_NETWORK, Fault.NO_LINK_TO_NODES})
 
 class CoordinatedWorker(Worker):
     def __init__(
-        self, fleet: "CoordinatedFleet", slot: int, host: str, release: str, seed: int
+        self, fleet: CoordinatedFleet, slot: int, host: str, release: str, seed: int
     ) -> None:
         super().__init__(fleet.environment, slot, host)
         setup = fleet.setup

@@ -6,7 +6,7 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from tests.fleet.harness import Trace
 from tests.fleet.incidents.meter import WorkMeter
@@ -16,8 +16,6 @@ from tests.fleet.incidents.worker import Environment, Worker
 BOOT_S: Final = 1.0
 LAUNCH_GAP_S: Final = 0.3
 WARM_UP_S: Final = 30.0
-
-WorkerT = TypeVar("WorkerT", bound=Worker)
 
 
 @dataclass(frozen=True, slots=True)
@@ -32,7 +30,7 @@ class Losses:
     """Of the healthy tenant that lost most."""
 
 
-class Fleet(ABC, Generic[WorkerT]):
+class Fleet[WorkerT: Worker](ABC):
     """The slots, and the supervisor that starts their processes."""
 
     def __init__(self, setup: Setup, trace: Trace | None = None) -> None:

@@ -124,7 +124,7 @@ class Attackers:
                 server_hostname="localhost" if self._tls else None,
             )
             return await attack(reader, writer)
-        except (OSError, EOFError, RuntimeError):  # uvloop raises RuntimeError once closed
+        except OSError, EOFError, RuntimeError:  # uvloop raises RuntimeError once closed
             return "cut_off"
         finally:
             if writer is not None:

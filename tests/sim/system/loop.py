@@ -12,12 +12,10 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from contextvars import Context
 from functools import partial
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 from tests.sim.disk import PowerCut
 from tests.sim.world import World
-
-T = TypeVar("T")
 
 TIMER_LATE_S: Final = 2e-5
 """Added to timers so that rounding on a skewed clock cannot make them fire early."""
@@ -64,11 +62,11 @@ class Network(Protocol):
     """The network interface that a loop uses."""
 
     def listen(
-        self, process: "Process", host: str, port: int, on_connection: Callable[[Any], None]
+        self, process: Process, host: str, port: int, on_connection: Callable[[Any], None]
     ) -> asyncio.AbstractServer:
         """Start accepting connections. Raises OSError if the address is in use."""
 
-    def dial(self, process: "Process", host: str, port: int) -> "asyncio.Future[Any]":
+    def dial(self, process: Process, host: str, port: int) -> asyncio.Future[Any]:
         """Connect, resulting in a transport or an OSError."""
 
 
@@ -102,7 +100,7 @@ class Process:
         self._asleep_since_s: float | None = None
         self.loop = VirtualLoop(self)
 
-    def start_task(self, work: Coroutine[Any, Any, Any], name: str) -> "asyncio.Task[Any]":
+    def start_task(self, work: Coroutine[Any, Any, Any], name: str) -> asyncio.Task[Any]:
         """Start a task in this process."""
         return self.loop.create_task(work, name=name)
 
@@ -155,7 +153,7 @@ class Process:
                 call()
 
 
-def _plain_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> "asyncio.Task[Any]":
+def _plain_task(loop: asyncio.AbstractEventLoop, coro: Any, **options: Any) -> asyncio.Task[Any]:
     return asyncio.Task(coro, loop=loop, **options)
 
 
@@ -280,16 +278,16 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
         pass  # a cancelled timer is skipped when it is due
 
-    def create_future(self) -> "asyncio.Future[Any]":
+    def create_future(self) -> asyncio.Future[Any]:
         return asyncio.Future(loop=self)
 
-    def create_task(  # type: ignore[override]
+    def create_task[T](  # type: ignore[override]
         self,
         coro: Coroutine[Any, Any, T] | Generator[Any, None, T],
         *,
         name: str | None = None,
         context: Context | None = None,
-    ) -> "asyncio.Task[T]":
+    ) -> asyncio.Task[T]:
         task = (self._task_factory or _plain_task)(self, coro, context=context)
         if name is not None:
             task.set_name(name)
@@ -303,12 +301,12 @@ class VirtualLoop(asyncio.AbstractEventLoop):
     def set_task_factory(self, factory: Any) -> None:
         self._task_factory = factory
 
-    def _forget(self, task: "asyncio.Task[Any]") -> None:
+    def _forget(self, task: asyncio.Task[Any]) -> None:
         self.tasks.pop(task, None)
 
-    def run_in_executor(  # type: ignore[override]
+    def run_in_executor[T](  # type: ignore[override]
         self, executor: Any, func: Callable[..., T], *args: Any
-    ) -> "asyncio.Future[T]":
+    ) -> asyncio.Future[T]:
         """Run the function inline, because a thread would not follow virtual time."""
         del executor
         future = self.create_future()

@@ -33,10 +33,10 @@ class _Listener(asyncio.AbstractServer):
 
     def __init__(
         self,
-        network: "SimNetwork",
+        network: SimNetwork,
         address: tuple[str, int],
         process: Process,
-        on_connection: Callable[["ConnectionEnd"], None],
+        on_connection: Callable[[ConnectionEnd], None],
     ) -> None:
         self._network = network
         self._address = address
@@ -57,7 +57,7 @@ class _Listener(asyncio.AbstractServer):
 class ConnectionEnd(asyncio.Transport):
     """One endpoint of a connection."""
 
-    def __init__(self, network: "SimNetwork", process: Process, peer: Machine) -> None:
+    def __init__(self, network: SimNetwork, process: Process, peer: Machine) -> None:
         super().__init__()
         self._network = network
         self.process = process
@@ -212,14 +212,14 @@ class SimNetwork:
         process.on_exit.append(server.close)
         return server
 
-    def dial(self, process: Process, host: str, port: int) -> "asyncio.Future[Any]":
+    def dial(self, process: Process, host: str, port: int) -> asyncio.Future[Any]:
         """Connect or fail with ConnectionRefusedError. Stays pending during a partition."""
         future: asyncio.Future[Any] = process.loop.create_future()
         self._send_syn(process, (host, port), future)
         return future
 
     def _send_syn(
-        self, process: Process, address: tuple[str, int], future: "asyncio.Future[Any]"
+        self, process: Process, address: tuple[str, int], future: asyncio.Future[Any]
     ) -> None:
         if future.done() or not process.is_alive:
             return
@@ -233,7 +233,7 @@ class SimNetwork:
             )
 
     def _on_syn(
-        self, process: Process, address: tuple[str, int], future: "asyncio.Future[Any]"
+        self, process: Process, address: tuple[str, int], future: asyncio.Future[Any]
     ) -> None:
         machine = self.hosts[address[0]]
         back_s = self._transit_s(machine.name, process.machine.name)
@@ -258,7 +258,7 @@ class SimNetwork:
         listener.process.receive(listener.on_connection, remote, is_io=True)
         self.world.call_at(remote.last_arrival_s, self._connected, local, future)
 
-    def _connected(self, end: ConnectionEnd, future: "asyncio.Future[Any]") -> None:
+    def _connected(self, end: ConnectionEnd, future: asyncio.Future[Any]) -> None:
         if future.done():  # the caller has given up
             end.is_closed = True
             self.send_item(end, RESET)
@@ -382,7 +382,7 @@ class SimNetwork:
 
 
 def _complete_dial(
-    future: "asyncio.Future[Any]", end: ConnectionEnd | None, error: Exception | None
+    future: asyncio.Future[Any], end: ConnectionEnd | None, error: Exception | None
 ) -> None:
     if future.done():
         if end is not None:

@@ -33,7 +33,7 @@ LEASE_END_S: Final = 0.1
 class JobProgram(ExecutorProgram):
     """An executor with a scheduled job beside its callbacks."""
 
-    scenario: "JobScenario"
+    scenario: JobScenario
 
     def _create_executor(self, process: Process, **options: Any) -> Executor:
         executor = super()._create_executor(process, **options)

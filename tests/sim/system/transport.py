@@ -10,7 +10,6 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from shard_coordinator._support.timeouts import timeout
 from shard_coordinator.network.transport import CONNECT_TIMEOUT_S, Response, TransportFailed
 from tests.sim.system.loop import Process
 
@@ -106,7 +105,7 @@ class SimTransport:
             self._send_duplicate_later(authority, request)
         route, was_sent = path.partition("?")[0], False
         try:
-            async with timeout(timeout_s):
+            async with asyncio.timeout(timeout_s):
                 await self._wait_while_hung(route)
                 link = await self._get_connection(authority, timeout_s)
                 was_sent = True
@@ -129,7 +128,7 @@ class SimTransport:
         if idle is not None and idle.is_open:
             return idle
         host, _, port = authority.partition(":")
-        async with timeout(min(CONNECT_TIMEOUT_S, timeout_s)):
+        async with asyncio.timeout(min(CONNECT_TIMEOUT_S, timeout_s)):
             _, link = await self._process.loop.create_connection(ClientConnection, host, int(port))
         assert isinstance(link, ClientConnection)
         return link
@@ -152,7 +151,7 @@ class SimTransport:
             if not self._faults.stray_ratio:
                 return
             with contextlib.suppress(OSError, TimeoutError):
-                async with timeout(DUPLICATE_DELAY_MAX_S):
+                async with asyncio.timeout(DUPLICATE_DELAY_MAX_S):
                     link = await self._get_connection(authority, DUPLICATE_DELAY_MAX_S)
                     await self._exchange(link, authority, request)
 

@@ -1,7 +1,7 @@
 """Calls user code in a thread with its own framework state. Use a copy of the context variables."""
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final, Generic, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.frameworks import django_connections, django_locals
 from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
@@ -13,10 +13,8 @@ from shard_coordinator._support.frameworks.flask_sessions import (
     watch_task_session,
 )
 
-T = TypeVar("T")
 
-
-def call_with_own_state(function: Callable[[], T]) -> T:
+def call_with_own_state[T](function: Callable[[], T]) -> T:
     """Return the function's result."""
     app_context = _enter()
     try:
@@ -33,7 +31,7 @@ def call_with_own_state(function: Callable[[], T]) -> T:
     return result
 
 
-def call_task(function: Callable[[], T]) -> T:
+def call_task[T](function: Callable[[], T]) -> T:
     """Like `call_with_own_state`, for a plain task in its own thread."""
     frees_at_checks = has_lite_session(current_app())
 
@@ -55,7 +53,7 @@ class StartAndStop:
 
     _session: ShardSession | None = None
 
-    def start(self, function: Callable[..., T], *args: object) -> T:
+    def start[T](self, function: Callable[..., T], *args: object) -> T:
         """Call the start."""
         if not (sessions := sessions_of(current_app())):
             return function(*args)
@@ -65,7 +63,7 @@ class StartAndStop:
         self._session = session
         return result
 
-    def stop(self, function: Callable[..., T], *args: object) -> T:
+    def stop[T](self, function: Callable[..., T], *args: object) -> T:
         """Call the stop."""
         session, self._session = self._session, None
         if session is not None:
@@ -73,7 +71,7 @@ class StartAndStop:
         return function(*args)
 
 
-class GeneratorSteps(Generic[T]):
+class GeneratorSteps[T]:
     """Advances a shard's generator, which keeps its own state across the `yield`."""
 
     def __init__(self, generator: Iterator[T], ended: T) -> None:

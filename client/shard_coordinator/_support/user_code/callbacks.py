@@ -9,16 +9,13 @@ import logging
 import queue
 import threading
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.frameworks.calls import call_with_own_state
 from shard_coordinator._support.frameworks.django_connections import django_db
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.thread_cpu import known_threads
-
-P = ParamSpec("P")
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("shard_coordinator.callbacks")
 
@@ -33,7 +30,7 @@ def is_async(function: Callable[..., object]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(method)
 
 
-async def run_callback(
+async def run_callback[**P, T](
     function: Callable[P, Awaitable[T] | T], *args: P.args, **kwargs: P.kwargs
 ) -> T:
     """Run a plain or async callback and return its result."""
@@ -122,12 +119,12 @@ class CallbackThread:
             self._queue.put(last)
         self._queue.put(None)
 
-    async def run(self, function: Callable[[], T]) -> T:
+    async def run[T](self, function: Callable[[], T]) -> T:
         """Return the function's result. The thread must not be busy."""
         pacer, run = pacing.current.get(), self.run_unpaced
         return await (run(function) if pacer is None else pacer.call(function, run))
 
-    async def run_unpaced(self, function: Callable[[], T]) -> T:
+    async def run_unpaced[T](self, function: Callable[[], T]) -> T:
         """`run` for a function that runs for long, which the pacer's checks would slow down."""
         self._busy_since = self._loop.time()
         self._free_or_hung.clear()

@@ -13,12 +13,10 @@ import threading
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.green_threads import has_thread_clocks
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
-
-T = TypeVar("T")
 
 _TICK_S: Final = 0.1  # a tick that is late by as much again is a stall
 _POLL_S: Final = 0.02
@@ -35,7 +33,7 @@ _COMPUTING_MAX_S: Final = 5.0  # how long other threads make way for one that co
 current: Final = contextvars.ContextVar["Pacer | None"]("pacer", default=None)
 
 
-def paced(awaitable: Awaitable[T]) -> Awaitable[T]:
+def paced[T](awaitable: Awaitable[T]) -> Awaitable[T]:
     """Apply the current pacer, if any, to the steps of an awaitable."""
     pacer = current.get()
     return awaitable if pacer is None else pacer.steps(awaitable)
@@ -89,7 +87,7 @@ class Pacer:
         self._schedule_tick()
         return None
 
-    def steps(self, awaitable: Awaitable[T]) -> Awaitable[T]:
+    def steps[T](self, awaitable: Awaitable[T]) -> Awaitable[T]:
         """Pause an awaitable before each of its steps while the loop is late."""
         return Stepped(awaitable.__await__(), self._step)
 
@@ -99,7 +97,7 @@ class Pacer:
         finally:
             del error
 
-    async def call(self, function: Callable[[], T], in_thread: Callable[..., Awaitable[T]]) -> T:
+    async def call[T](self, function: Callable[[], T], in_thread: Callable[..., Awaitable[T]]) -> T:
         """Run a function with `in_thread`, and pause it between calls while the loop is late."""
         self._thread_count += 1
         self._schedule_tick()
@@ -130,7 +128,7 @@ class Pacer:
 
     # In a callback's thread
 
-    def _call_with_checks(self, function: Callable[[], T]) -> T:
+    def _call_with_checks[T](self, function: Callable[[], T]) -> T:
         if sys.getprofile() is not None:  # a profiler is using the hook
             return function()
         check_at, calls_left, is_unchecked = -math.inf, _MANY_CALLS, False

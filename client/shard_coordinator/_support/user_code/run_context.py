@@ -61,7 +61,7 @@ def install_hooks() -> None:
     previous = loop.get_task_factory()
     if isinstance(constructor := _without_eager_start(previous), _Hook):
         return
-    if sys.version_info >= (3, 12) and constructor is not previous:
+    if constructor is not previous:
         # anyio's tasks must not start eagerly, so it has to recognise the factory as an eager one.
         hook = _Hook(_create_task, previous, constructor, loop)
         loop.set_task_factory(asyncio.create_eager_task_factory(hook))
@@ -89,7 +89,7 @@ def install_pool_hook() -> None:
 def _without_eager_start(factory: Any) -> Any:
     """Return the task constructor of an eager factory, and any other factory as it is."""
     code = getattr(factory, "__code__", None)
-    if sys.version_info >= (3, 12) and code is asyncio.eager_task_factory.__code__:
+    if code is asyncio.eager_task_factory.__code__:
         return factory.__closure__[0].cell_contents
     return factory
 

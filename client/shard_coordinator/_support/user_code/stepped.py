@@ -2,14 +2,12 @@
 
 import asyncio
 from collections.abc import Callable, Coroutine, Generator
-from typing import Any, TypeVar
-
-T = TypeVar("T")
+from typing import Any
 
 Resume = Callable[[Any], Any]
 
 
-class Stepped(Coroutine[Any, Any, T], Generator[Any, Any, T]):
+class Stepped[T](Coroutine[Any, Any, T], Generator[Any, Any, T]):
     """A coroutine whose steps call `step(resume, error)`, which returns what to wait for.
 
     `resume(error)` runs a step of `inner`. `step` must then delete `error`, whose traceback refers

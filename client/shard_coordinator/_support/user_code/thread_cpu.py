@@ -5,14 +5,12 @@ import functools
 import threading
 import time
 from collections.abc import Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.green_threads import has_thread_clocks
 from shard_coordinator._support.loop_time import LoopTime, on_step
 from shard_coordinator._support.user_code.stepped import Resume, Stepped
-
-T = TypeVar("T")
 
 ShardName = tuple[str, str]  # namespace and shard key
 Account = tuple["ThreadCpu", ShardName]  # what running code is charged to
@@ -73,7 +71,7 @@ class _KnownThreads:
         if not thread.is_known:
             thread.known_s = max(thread.known_s, cpu_s - _POOL_OVERHEAD_S)
 
-    def call(self, function: Callable[..., T], *args: object) -> T:
+    def call[T](self, function: Callable[..., T], *args: object) -> T:
         """Run a function that works for no shard, and count its CPU."""
         thread = current.thread
         self.begin_call(thread, time.thread_time())
@@ -107,7 +105,7 @@ _work_for_no_shard: Final = contextvars.ContextVar[WorkForNoShard | None](
 )
 
 
-def charged_as_caller(function: Callable[..., T]) -> Callable[..., T]:
+def charged_as_caller[T](function: Callable[..., T]) -> Callable[..., T]:
     """Wrap a function for another thread, to charge it like the running code, if that is traced."""
     if (account := current.thread.account) is not None:
         cpu, name = account
@@ -117,7 +115,7 @@ def charged_as_caller(function: Callable[..., T]) -> Callable[..., T]:
     return function
 
 
-class Measured(Stepped[T]):
+class Measured[T](Stepped[T]):
     """A coroutine whose steps, and the tasks that they create, are charged to a shard."""
 
 
@@ -142,7 +140,7 @@ class ThreadCpu:
             loop = self._local.loop = LoopTime()
         return loop
 
-    def call(self, name: ShardName, function: Callable[..., T], *args: object) -> T:
+    def call[T](self, name: ShardName, function: Callable[..., T], *args: object) -> T:
         """Run a function and charge its CPU to the shard.
 
         In nested calls, only the innermost call's shard is charged.

@@ -33,7 +33,7 @@ class Contents:
     pauses: dict[str, int | None] = field(default_factory=dict)  # at most one
 
     @classmethod
-    def of(cls, copy: Backup, at: str) -> "Contents":
+    def of(cls, copy: Backup, at: str) -> Contents:
         """Read a copy of one namespace as of the time `at`."""
         at_ms = datetime.fromisoformat(at).timestamp() * 1000
 
@@ -79,7 +79,7 @@ class Removals:
     cordons: Collection[Target] = ()
     pauses: Collection[str] = ()
 
-    def within(self, live: Contents) -> "Removals":
+    def within(self, live: Contents) -> Removals:
         """Return the part that the namespace still has."""
         return Removals(
             shards=[key for key in self.shards if key in live.shards],

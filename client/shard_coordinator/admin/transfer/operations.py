@@ -9,7 +9,7 @@ import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace as replaced
 from math import inf
-from typing import Any, Final, NamedTuple, Protocol, TypeVar
+from typing import Any, Final, NamedTuple, Protocol
 
 import msgspec
 
@@ -31,8 +31,6 @@ from shard_coordinator.admin.transfer.records import (
 from shard_coordinator.network import calls, proxies
 from shard_coordinator.network.calls import Call
 from shard_coordinator.wire.protocol import decoded, encoded
-
-T = TypeVar("T")
 
 JOIN_TIMEOUT_S: Final = 600.0  # long enough for a rolling deploy
 BATCH_RECORDS: Final = 500  # the API's limit
@@ -56,7 +54,7 @@ _JOBS_REPEAT: Final = (
 class Send(Protocol):
     """Sends a request, with retries."""
 
-    async def __call__(self, call: Call[T], timeout_s: float | None = None) -> T:
+    async def __call__[T](self, call: Call[T], timeout_s: float | None = None) -> T:
         """Return the decoded response."""
         ...
 
@@ -232,7 +230,7 @@ async def _check_begin(
     return begin, await _send_begin(send, calls.dry_run(begin), lease_s)
 
 
-async def _send_begin(send: Send, call: Call[T], lease_s: float) -> T:
+async def _send_begin[T](send: Send, call: Call[T], lease_s: float) -> T:
     """Wait for a new leader, which needs half a lease to tell that the executors are silent.
 
     A longer timeout would not be enough, because the connection's retry budget ends first.
@@ -420,5 +418,5 @@ def _restore_call(method: str, namespace: str, body: bytes | None) -> Call[None]
     return _call(method, f"{calls.namespace_path(namespace)}/restore", type(None), body)
 
 
-def _call(method: str, path: str, answer: type[T], body: bytes | None) -> Call[T]:
+def _call[T](method: str, path: str, answer: type[T], body: bytes | None) -> Call[T]:
     return Call(method=method, path=path, answer=answer, body=body, needs_leader=True)

@@ -106,7 +106,7 @@ class Backup(Struct, frozen=True):
         """Decode the parts that hold records."""
         return (decoded(bytes(part.records), Records) for part in self.parts if part.records)
 
-    def by_namespace(self) -> dict[str, "Backup"]:
+    def by_namespace(self) -> dict[str, Backup]:
         """Split it into one backup per namespace."""
         copies: dict[str, Backup] = {}
         for part in self.parts:

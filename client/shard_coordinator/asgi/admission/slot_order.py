@@ -14,7 +14,7 @@ request, or a stream of new keys would keep every other key from its second requ
 import heapq
 import itertools
 from collections.abc import Callable
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 _MEAN_WEIGHT: Final = 0.1
 _CHARGE_MIN_S: Final = 1e-6  # so that keys alternate before any request has ended
@@ -28,10 +28,7 @@ class Account:
     """Its entry in the order, while it waits."""
 
 
-A = TypeVar("A", bound=Account)
-
-
-class SlotOrder(Generic[A]):
+class SlotOrder[A: Account]:
     """The keys that wait for a slot."""
 
     def __init__(self, charge_max_s: float) -> None:

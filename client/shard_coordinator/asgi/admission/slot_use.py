@@ -7,11 +7,9 @@ it could hold a connection of the very pool for which the slots' holders wait.
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from shard_coordinator.asgi.base.messages import Message, Receive, Send
-
-T = TypeVar("T")
 
 _CLIENT_S: Final = 1.0
 
@@ -40,7 +38,7 @@ class SlotUse:
             return self._send(message)
         return self._wait_for_client(self._send(message))
 
-    async def _wait_for_client(self, call: Awaitable[T]) -> T:
+    async def _wait_for_client[T](self, call: Awaitable[T]) -> T:
         if self._left_s <= 0.0:
             return await call
         loop = asyncio.get_running_loop()

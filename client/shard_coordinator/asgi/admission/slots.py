@@ -47,7 +47,7 @@ class _Queue(Use, Account):
 
     may_be_connection = False
 
-    def __init__(self, slots: "Slots", key: Hashable) -> None:
+    def __init__(self, slots: Slots, key: Hashable) -> None:
         self.key: Final = key
         self.shard: Final = key if isinstance(key, Shard) else None
         self.waiting: Final = OrderedDict[SlotRequest, asyncio.Future[Outcome]]()

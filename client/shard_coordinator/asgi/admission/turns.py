@@ -43,7 +43,7 @@ class Waiter:
     """A request or message that waits for a turn."""
 
     number: int
-    account: "_Account"
+    account: _Account
     turn: asyncio.Future[None]
     is_dismissed = False
     follows_key = False

@@ -24,7 +24,7 @@ class WorkerAddress:
 
     @staticmethod
     @functools.lru_cache(maxsize=1024)
-    def parse(text: str) -> "WorkerAddress":
+    def parse(text: str) -> WorkerAddress:
         """Read a registered address. Raises ValueError."""
         url = urlsplit(text)
         if url.scheme == "wss":

@@ -69,7 +69,7 @@ class Channel:
     _consumed = 0
     _start: _Frame | None = None  # the frame of `http.response.start`, until the next message
 
-    def __init__(self, link: "Link", number: int) -> None:
+    def __init__(self, link: Link, number: int) -> None:
         self._link: Final = link
         self._number: Final = number
         self._frames: Final[deque[tuple[Kind, Any]]] = deque()

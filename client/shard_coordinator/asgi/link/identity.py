@@ -150,7 +150,7 @@ class Credentials:
             if not isinstance(key, Ed25519PublicKey):
                 return False
             key.verify(signature, purpose.value + self._fingerprint)
-        except (ValueError, InvalidSignature):
+        except ValueError, InvalidSignature:
             return False
         return True
 

@@ -28,7 +28,7 @@ class Wire(asyncio.Protocol):
     transport: asyncio.Transport
     tls: Any  # the connection's `ssl.SSLObject`, or None on a Unix socket
 
-    def __init__(self, on_connected: Callable[["Wire"], object] = lambda _wire: None) -> None:
+    def __init__(self, on_connected: Callable[[Wire], object] = lambda _wire: None) -> None:
         self._loop: Final = asyncio.get_running_loop()
         self._on_connected: Final = on_connected
         self._handshake: Final[asyncio.Future[bytes]] = self._loop.create_future()

@@ -4,7 +4,7 @@ A forwarded request must pass through them in its owner: they route it, and hand
 """
 
 from collections.abc import Awaitable, Callable
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.base.record import own_record
@@ -12,7 +12,6 @@ from shard_coordinator.asgi.servers.aborts import AbortGuard
 
 RunLifespan = Callable[[App, Scope, Receive, Send], Awaitable[None]]
 
-_T = TypeVar("_T")
 _LAYERS_MAX: Final = 100
 
 
@@ -48,13 +47,13 @@ def find_litestar(inner: Any) -> Any:
     return None
 
 
-def share_lifespan(litestar: Any, namespace: str, middleware: _T, run: RunLifespan) -> _T:
+def share_lifespan[T](litestar: Any, namespace: str, middleware: T, run: RunLifespan) -> T:
     """Pass Litestar's lifespan through the namespace's first middleware, and return that one.
 
     Litestar creates one middleware per route and gives none of them the lifespan. Its shutdown
     hooks are no substitute, because they run after its database pools have closed.
     """
-    first: dict[str, _T] = getattr(litestar.asgi_router, "first_middleware", {})
+    first: dict[str, T] = getattr(litestar.asgi_router, "first_middleware", {})
     if namespace not in first:
         first[namespace] = middleware
         litestar.asgi_router = _LitestarRouter(litestar, first, run)

@@ -86,7 +86,7 @@ class LocalShards:
         self.slots: Slots | None = None
         self.file_check: FileCheck | None = None
 
-    async def run_shard(self, shard: Shard) -> AsyncGenerator[None, None]:
+    async def run_shard(self, shard: Shard) -> AsyncGenerator[None]:
         """The executor's shard generator."""
         let_children_be_terminated()
         measure: _Measure = self.recorder.measurer(shard)

@@ -85,5 +85,5 @@ def _expires_at(response: Fields) -> float:
     date = parsedate_tz(response.get(b"expires", b"").decode("latin1"))
     try:
         return mktime_tz(date) if date else 0
-    except (ValueError, OverflowError):  # an invalid date means that it has expired
+    except ValueError, OverflowError:  # an invalid date means that it has expired
         return 0

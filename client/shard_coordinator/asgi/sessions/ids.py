@@ -31,7 +31,7 @@ class SessionReader:
         self.cookie: Final = (sticky.cookie or "").encode()
         self.routing: Final = RoutingCookie(self.cookie, sticky, namespace)
 
-    def take_session(self, scope: Scope) -> "SessionId":
+    def take_session(self, scope: Scope) -> SessionId:
         """Return the request's session, and remove tags and routing cookies from its headers."""
         session = SessionId(self)
         scope["headers"] = session.read(scope)

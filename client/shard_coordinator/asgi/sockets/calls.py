@@ -4,9 +4,7 @@ import asyncio
 import contextlib
 import types
 from collections.abc import Awaitable, Coroutine, Generator
-from typing import Any, Final, TypeVar
-
-T = TypeVar("T")
+from typing import Any, Final
 
 
 class SocketCalls:
@@ -19,7 +17,7 @@ class SocketCalls:
     def __len__(self) -> int:
         return len(self._timeouts)
 
-    async def run(self, call: Awaitable[T]) -> T:
+    async def run[T](self, call: Awaitable[T]) -> T:
         """Await the call. Raises `CallTimeoutError` at the timeout."""
         timeout = asyncio.timeout(self._timeout_s)
         try:
@@ -55,7 +53,7 @@ class CallTimeoutError(ConnectionResetError):
 
 
 @types.coroutine
-def _resume(call: Coroutine[Any, Any, None], awaited: object) -> Generator[Any, None, None]:
+def _resume(call: Coroutine[Any, Any, None], awaited: object) -> Generator[Any]:
     """Await the rest of a coroutine that has yielded `awaited`."""
     with contextlib.suppress(StopIteration):
         while True:

@@ -362,7 +362,7 @@ class SocketExchange(Exchange, Socket):
         began_at = self._traffic.message_at
         return began_at is not None and lease_now_s() < began_at + MESSAGE_S
 
-    async def _drops_after_close(self, sender: "SocketExchange | None", role: Role) -> bool:
+    async def _drops_after_close(self, sender: SocketExchange | None, role: Role) -> bool:
         """Return whether a send to this closed socket is dropped. Otherwise it must fail."""
         self._sends_after_close += 1
         if self._sends_after_close % _DROPS_PER_YIELD == 0:
@@ -412,7 +412,7 @@ class SocketExchange(Exchange, Socket):
     def _is_disconnect_due(self) -> bool:
         return self.phase in (Phase.CLOSED, Phase.QUEUED) and not self.has_missed_close
 
-    def drops_in_clean_up(self, message: Message, *, to: "SocketExchange") -> bool:
+    def drops_in_clean_up(self, message: Message, *, to: SocketExchange) -> bool:
         """Whether this handler sends the message in its clean-up. Cancels one that sends many."""
         if self._task.done() or not (self.phase is Phase.CLEANING_UP or self._is_cancelled):
             return False

@@ -84,7 +84,7 @@ async def _responding_endpoint(session: Session) -> str:
     async def try_endpoint(url: str) -> str | None:
         try:
             await connection.send_to(url, calls.cluster(), timeout_s=timeout_s)
-        except (errors.Unauthenticated, errors.Forbidden):
+        except errors.Unauthenticated, errors.Forbidden:
             pass  # the page asks for a token by itself
         except errors.ShardCoordinatorError as error:
             failures.append(str(error))

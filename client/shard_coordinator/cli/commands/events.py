@@ -1,7 +1,7 @@
 """`shardctl events`: read the event log and undo operator actions."""
 
 from collections.abc import Callable
-from typing import Any, Final, TypeVar, Unpack
+from typing import Any, Final, Unpack
 
 import click
 import msgspec
@@ -15,8 +15,6 @@ from shard_coordinator.cli.times import TIMESTAMP
 from shard_coordinator.network import calls
 from shard_coordinator.network.calls import EventFilters
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 UNDO_SEARCH_LIMIT: Final = 200
 """Number of recent operator actions that `undo` searches when no event is given."""
 
@@ -26,7 +24,7 @@ def events() -> None:
     """Read the event log and undo operator actions."""
 
 
-def _filter_options(function: F) -> F:
+def _filter_options[F: Callable[..., Any]](function: F) -> F:
     """Add the event filter options to a command."""
     for option in (
         click.option(

@@ -3,7 +3,7 @@
 import asyncio
 from collections.abc import Callable
 from dataclasses import replace
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import click
 
@@ -17,8 +17,6 @@ from shard_coordinator.cli.waits import wait_drained, wait_host_drained, wait_un
 from shard_coordinator.network import calls
 from shard_coordinator.network.calls import Call, Verb
 from shard_coordinator.views import DrainView, ExecutorView
-
-F = TypeVar("F", bound=Callable[..., Any])
 
 _DRAIN_CALLS: Final[dict[str, Callable[..., Call[DrainView]]]] = {
     "executor": calls.drain_executor,
@@ -37,7 +35,7 @@ def executor() -> None:
     """Manage executors, the processes that run shards."""
 
 
-def _target_options(function: F) -> F:
+def _target_options[F: Callable[..., Any]](function: F) -> F:
     """Add the parameters that select an executor, host or zone."""
     for option in (
         click.option(

@@ -42,7 +42,7 @@ def _parse_signal(_context: click.Context, _option: click.Parameter, text: str) 
     name = text.strip().upper().removeprefix("SIG")
     try:
         return signal.Signals(int(name)) if name.isdigit() else signal.Signals[f"SIG{name}"]
-    except (KeyError, ValueError):
+    except KeyError, ValueError:
         raise click.BadParameter(f"{text!r} is not a signal such as TERM, INT or QUIT") from None
 
 

@@ -3,7 +3,7 @@
 import re
 import sys
 from collections.abc import Callable, Mapping
-from typing import Any, Final, Literal, TypeVar
+from typing import Any, Final, Literal
 
 import click
 import msgspec
@@ -48,15 +48,13 @@ LOOKUPS: Final = output.TableLayout(
 STDIN_BYTES_MAX: Final = 1 << 20  # the node's limit for a list of keys
 _ERRORS_MAX: Final = 10
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 @click.group()
 def shard() -> None:
     """Inspect, move, pin and park shards."""
 
 
-def _key_options(function: F) -> F:
+def _key_options[F: Callable[..., Any]](function: F) -> F:
     """Add the parameters that select a shard."""
     for option in (
         click.option(

@@ -19,7 +19,7 @@ def ticks_since_boot() -> int:
     """Return the time in the unit of processes' start times, rounded down. 0 if it is unknown."""
     try:
         return int(float(Path("/proc/uptime").read_bytes().split()[0]) * os.sysconf("SC_CLK_TCK"))
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0
 
 
@@ -29,7 +29,7 @@ def have_all_ended(since_ticks: int) -> bool:
     for _ in range(_READS_MAX):  # a read can miss a process if another one exits meanwhile
         try:
             found = {pid: _stat_field(pid, _START_TIME) for pid in _possible_descendants()}
-        except (OSError, ValueError, IndexError):
+        except OSError, ValueError, IndexError:
             previous = None
             continue
         if not all(0 < started < since_ticks for started in found.values()):  # 0: not recorded

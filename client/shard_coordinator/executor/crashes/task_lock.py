@@ -32,7 +32,7 @@ _PAUSE_S: Final = 0.5  # limits the cost for a program that keeps starting child
 _CHILD_MAY_OUTLIVE: Final = "a child process could outlive this one"
 
 
-def take_task_lock(endpoints: Sequence[str], namespace: str, name: str) -> "TaskLock | None":
+def take_task_lock(endpoints: Sequence[str], namespace: str, name: str) -> TaskLock | None:
     """Return the executor's lock, or None if there is no usable folder."""
     cluster = zlib.crc32(",".join(sorted(endpoints)).encode())
     try:

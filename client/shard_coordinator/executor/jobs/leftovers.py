@@ -8,10 +8,7 @@ when the function ends: that method copies no context, and its future looks like
 """
 
 import asyncio
-import gc
-import sys
 from concurrent.futures import Future
-from contextvars import Context
 from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
@@ -55,19 +52,9 @@ class Leftovers:
     async def _find(self) -> list[asyncio.Future[Any]]:
         tasks = asyncio.all_tasks() - {asyncio.current_task()}
         work = [_end_of(call) for call in self._results.copy()]
-        work += (task for task in tasks if _context_of(task).get(on_pool_call) is self._on_call)
+        work += (task for task in tasks if task.get_context().get(on_pool_call) is self._on_call)
         await asyncio.sleep(len(tasks) // 1000 * _PAUSE_PER_1000_TASKS_S)
         return work
-
-
-def _context_of(task: asyncio.Task[Any]) -> Context:
-    if sys.version_info >= (3, 12):
-        return task.get_context()
-    for part in gc.get_referents(task):  # its own context comes before those of its callbacks
-        if isinstance(part, Context):
-            return part
-    # A task that is written in Python has it among its attributes.
-    return next((part for part in vars(task).values() if isinstance(part, Context)), Context())
 
 
 def _end_of(call: Future[Any]) -> asyncio.Future[Any]:

@@ -14,15 +14,15 @@ class RunCounts(NamedTuple):
     duration_s: float = 0.0
     buckets: tuple[int, ...] = (0,) * len(BUCKETS_S)  # the runs that have ended within each bound
 
-    def with_run(self) -> "RunCounts":
+    def with_run(self) -> RunCounts:
         """Count a run that begins."""
         return self._replace(runs=self.runs + 1)
 
-    def with_failure(self) -> "RunCounts":
+    def with_failure(self) -> RunCounts:
         """Count a run that has raised or timed out. Its thread may never end."""
         return self._replace(failures=self.failures + 1)
 
-    def with_duration(self, duration_s: float) -> "RunCounts":
+    def with_duration(self, duration_s: float) -> RunCounts:
         """Count a run that has ended, with any result."""
         pairs = zip(self.buckets, BUCKETS_S, strict=True)
         buckets = tuple(count + (duration_s <= bound_s) for count, bound_s in pairs)

@@ -7,14 +7,12 @@ from collections.abc import AsyncIterator, Container, Iterable, Mapping, Sequenc
 from collections.abc import Set as AbstractSet
 from dataclasses import dataclass, field
 from datetime import tzinfo
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 from uuid import UUID
 
 import msgspec
 
 from shard_coordinator._support.parsing.keys import is_valid_key, optional_key_text
-
-T = TypeVar("T")
 
 _SLICE_ROWS: Final = 1000  # a few milliseconds
 _PLAIN_ROWS: Final = frozenset({str, int, bytes, UUID, tuple})
@@ -140,7 +138,7 @@ async def missing_from(known: Container[str], keys: Iterable[str]) -> list[str]:
     return [key async for part in _slices(list(keys)) for key in part if key not in known]
 
 
-async def _slices(items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
+async def _slices[T](items: Sequence[T]) -> AsyncIterator[Sequence[T]]:
     for start in range(0, len(items), _SLICE_ROWS):
         if start:
             await asyncio.sleep(0)

@@ -3,15 +3,15 @@
 import inspect
 import threading
 from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from shard_coordinator._support.parsing.keys import Key, as_list, is_valid_key
 from shard_coordinator._support.user_code.callbacks import is_async, run_callback
 from shard_coordinator.executor.key_lists.listing import key_and_version
 from shard_coordinator.executor.key_lists.problems import name_keys
 
-_Rows: TypeAlias = Iterable[Any] | AsyncIterable[Any]  # keys, or rows of a key and a version
-KeySource: TypeAlias = Iterable[Key] | Callable[[], _Rows | Awaitable[_Rows]]
+type _Rows = Iterable[Any] | AsyncIterable[Any]  # keys, or rows of a key and a version
+type KeySource = Iterable[Key] | Callable[[], _Rows | Awaitable[_Rows]]
 
 _THREADS_MAX: Final = 8  # for a plain function that keeps hanging
 

@@ -16,7 +16,7 @@ from shard_coordinator.wire.protocol import MemorySignals
 SETTLING_S: Final = 10.0  # how long a new shard may take to load its state
 
 
-def own_container() -> "ContainerMemory | None":
+def own_container() -> ContainerMemory | None:
     """Begin to measure this process's container, if that has a memory limit."""
     group = find_memory_group()
     return None if group is None else ContainerMemory(partial(read_memory, group))

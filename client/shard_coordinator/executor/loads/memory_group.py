@@ -56,7 +56,7 @@ def _read_level(group: Cgroup) -> MemoryUse | None:
     """Return None if the cgroup has no limit, or cannot be read."""
     try:
         used, limit, _ = _read_v2(group.folder) if group.is_v2 else _read_v1(group.folder)
-    except (OSError, ValueError, KeyError):
+    except OSError, ValueError, KeyError:
         return None
     # The counters are neither exact nor read at the same moment.
     return MemoryUse(min(max(0, used), limit), limit) if 0 < limit < _NO_LIMIT else None

@@ -119,7 +119,7 @@ class ProcessMonitor:
             return None
         try:
             waiting = float(self._backlog())
-        except (Exception, asyncio.CancelledError):  # noqa: BLE001 - user code
+        except Exception, asyncio.CancelledError:  # noqa: BLE001 - user code
             _log.exception("backlog_failed")
             return None
         return waiting if math.isfinite(waiting) and waiting >= 0.0 else None

@@ -50,7 +50,7 @@ class LoadSampler:
                 self._newest = {
                     optional_key_text(k): float(v) for k, v in loads.items() if 0.0 <= v <= LOAD_MAX
                 }
-            except (Exception, asyncio.CancelledError):  # an error loses only this sample
+            except Exception, asyncio.CancelledError:  # an error loses only this sample
                 if is_cancelling():
                     raise
                 _log.exception("loads_failed")

@@ -8,7 +8,7 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.user_code.pacing import paced
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
@@ -19,7 +19,6 @@ from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.ownership.store_reports import VALUE_LOST
 
 ShardGenerator = Callable[[Shard], AsyncIterator[None] | Iterator[None]]
-ShardGeneratorT = TypeVar("ShardGeneratorT", bound=ShardGenerator)
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 
@@ -32,9 +31,7 @@ class GeneratorRun(Run):
     scope: BackgroundScope
     may_lose_state = True  # a failure skips the code after the `yield`
 
-    def __init__(
-        self, generator: AsyncGenerator[None, None], survivors: Survivors, shard: Shard
-    ) -> None:
+    def __init__(self, generator: AsyncGenerator[None], survivors: Survivors, shard: Shard) -> None:
         self.scope = BackgroundScope(shard, survivors, on_task_missing=self._stop_for_restart)
         self._generator: Final = generator
         self._shard: Final = shard

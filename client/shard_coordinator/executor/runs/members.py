@@ -40,9 +40,9 @@ class Member:
     _delivered_requests = 0  # `task.cancelling()` when it last resumed
     _errors: tuple[weakref.ref[BaseException], ...] = ()
     # Weak, or tasks that each start their successor would form an endless chain.
-    _parent: "weakref.ref[Any] | None" = None
+    _parent: weakref.ref[Any] | None = None
 
-    def __init__(self, parent: "Member | None" = None, work: object = None) -> None:
+    def __init__(self, parent: Member | None = None, work: object = None) -> None:
         self.work = work
         if parent is not None:
             self._parent, self.is_from_callback = weakref.ref(parent), parent.is_from_callback

@@ -13,7 +13,7 @@ import threading
 import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Iterator
 from concurrent.futures import Future
-from typing import Any, Final, Generic, TypeVar, cast
+from typing import Any, Final, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
@@ -34,8 +34,6 @@ from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, 
 from shard_coordinator.ownership.activity import current_task
 from shard_coordinator.ownership.shard import Shard, lease_ends_at, why_lease_ends
 
-M = TypeVar("M", bound=Member)
-
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 
 # The type of `generator.aclose()`, which the event loop runs for a generator that was dropped.
@@ -52,7 +50,7 @@ class Ending(enum.IntEnum):
     COMPLETE = enum.auto()
 
 
-class Scope(Generic[M]):
+class Scope[M: Member]:
     """What one run has started. `TaskScope` adds the rules for `@executor.task`."""
 
     _limits = StopLimits()

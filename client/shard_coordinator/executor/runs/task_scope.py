@@ -8,14 +8,14 @@ from collections.abc import Coroutine
 from typing import Any
 
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
-from shard_coordinator.executor.runs.members import Role
-from shard_coordinator.executor.runs.scope import Ending, M, Scope
+from shard_coordinator.executor.runs.members import Member, Role
+from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.ownership.activity import ShardTaskScope, Use, current_task
 from shard_coordinator.ownership.shard import Shard
 
 
-class TaskScope(Scope[M], ShardTaskScope):
+class TaskScope[M: Member](Scope[M], ShardTaskScope):
     """One run of a task function, with its children. A subclass decides when each is cancelled."""
 
     _limits = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)

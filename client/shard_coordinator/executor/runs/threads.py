@@ -9,14 +9,12 @@ import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Iterator
 from functools import partial
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.frameworks.calls import GeneratorSteps
 from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator.ownership.shard import Shard
-
-T = TypeVar("T")
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 
@@ -30,9 +28,9 @@ def thread_of(shard: Shard) -> CallbackThread | None:
     return _thread_by_shard.get(shard)
 
 
-def in_one_thread(
+def in_one_thread[T](
     function: Callable[[Shard], Iterator[T]], *, concurrency: int
-) -> Callable[[Shard], AsyncGenerator[T, None]]:
+) -> Callable[[Shard], AsyncGenerator[T]]:
     """Turn a plain generator function into an async one.
 
     There are enough threads for `concurrency` starts and as many stops at a time, and more while
@@ -43,7 +41,7 @@ def in_one_thread(
     """
     shard_counts = Counter[CallbackThread]()
 
-    async def run(shard: Shard) -> AsyncGenerator[T, None]:
+    async def run(shard: Shard) -> AsyncGenerator[T]:
         steps = GeneratorSteps(function(shard), _ENDED)
         advance: Any = partial(contextvars.copy_context().run, steps.advance)
         shared = shard_counts if current_app() is None else ()
@@ -65,7 +63,7 @@ def in_one_thread(
     return run
 
 
-async def _run_in(thread: CallbackThread, step: Callable[[], T], shard: Shard) -> T:
+async def _run_in[T](thread: CallbackThread, step: Callable[[], T], shard: Shard) -> T:
     if await thread.wait_until_free():
         return await thread.run(step)
     # Most stops work in any thread. One that does not raises, and is reported.

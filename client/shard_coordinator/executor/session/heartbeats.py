@@ -221,7 +221,7 @@ class HeartbeatSender:
             try:
                 response = await self._connection.once(call, timeout_s=self._timeout_s)
                 return attempt, _Response(decoded_answer(call, response), response.status)
-            except (errors.IncarnationClosed, errors.Recovering):
+            except errors.IncarnationClosed, errors.Recovering:
                 if attempt.report is not None:  # true at the latest in the second round
                     raise
 

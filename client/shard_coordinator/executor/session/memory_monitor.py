@@ -32,7 +32,7 @@ def create_monitor(
     clock: Callable[[], float],
     *,
     is_simulated: bool,
-) -> "MemoryMonitor | None":
+) -> MemoryMonitor | None:
     """Measure the process without shards. Return None if the system cannot do that."""
     if (base := process_bytes()) is None:
         _log.warning("memory_limit_ignored hint=%s", "measuring memory needs Linux's /proc")

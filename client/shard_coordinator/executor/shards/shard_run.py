@@ -39,7 +39,7 @@ class Stage(enum.Enum):
 class ScheduledJobs(Protocol):
     """The part of `@executor.job` in the life of each shard."""
 
-    def start(self, run: "ShardRun") -> None:
+    def start(self, run: ShardRun) -> None:
         """Schedule the jobs of a shard that has started."""
 
     def follow_version(self, key: str, *, restarts: bool) -> None:
@@ -64,7 +64,7 @@ class ShardRun:
         state: HandleState,
         code: ShardCode,
         failures: FailureLog,
-        on_change: Callable[["ShardRun"], object],
+        on_change: Callable[[ShardRun], object],
     ) -> None:
         """`on_change` is called when a queued stop needs another `review`."""
         self.key: Final = handle.key

@@ -81,7 +81,7 @@ class Step(enum.Enum):
 class WorkWait:
     """Decides whether one queued stop waits, and interrupts work that is out of time."""
 
-    def __init__(self, shard: Shard, waits: "WorkWaits", now: float) -> None:
+    def __init__(self, shard: Shard, waits: WorkWaits, now: float) -> None:
         self._shard: Final = shard
         self._activity: Final = shard.activity
         self._waits: Final = waits

@@ -196,7 +196,7 @@ class LocalTransport:
     def _try_link(self) -> bool:
         try:
             self._link = _Link(self._folder)
-        except (FileNotFoundError, ConnectionRefusedError, BlockingIOError):
+        except FileNotFoundError, ConnectionRefusedError, BlockingIOError:
             return False
         self._mark = mark_client(self._folder)
         self._last_launch = None
@@ -232,7 +232,7 @@ def _has_server() -> bool:
 
 
 @kits_own_child()
-def _spawn(choice: FolderChoice, lock: int, log: BinaryIO) -> "subprocess.Popen[bytes]":
+def _spawn(choice: FolderChoice, lock: int, log: BinaryIO) -> subprocess.Popen[bytes]:
     """Run the node in its own session. Of the caller's descriptors, it gets only the lock."""
     environment = hidden_environment()
     # The node must not report to systemd in the name of the caller's service.

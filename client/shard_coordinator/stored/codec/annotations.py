@@ -27,7 +27,7 @@ def may_contain_itself(kind: Any) -> bool:
     """Whether a part may be declared with the class of the whole. In doubt, it may."""
     try:
         annotations = _field_annotations(kind)
-    except (NameError, TypeError):
+    except NameError, TypeError:
         return True
     nested = {one for annotation in annotations for one in classes_in(annotation, set())}
     return not annotations or not nested.isdisjoint(kind.__mro__)

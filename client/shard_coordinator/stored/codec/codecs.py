@@ -46,7 +46,7 @@ class Codec(abc.ABC):
     def decode(self, snapshot: bytes) -> Any:
         """Return a new value."""
 
-    def for_key(self, value: Any, text: bytes | None) -> tuple["Codec", bytes]:  # noqa: ARG002 - for subclasses
+    def for_key(self, value: Any, text: bytes | None) -> tuple[Codec, bytes]:  # noqa: ARG002 - for subclasses
         """Return the codec and the first snapshot of a key. `text` is its row, if it has one."""
         return self, self.encode(value)
 

@@ -83,5 +83,5 @@ def content_of(item: Any) -> Hashable:
     """Return what is saved of the item. Its own `==` may ignore fields."""
     try:
         return json_values.encode(json_values.to_builtins(item))
-    except (TypeError, ValueError):  # only the enclosing model can serialise it
+    except TypeError, ValueError:  # only the enclosing model can serialise it
         return repr(item)

@@ -40,11 +40,11 @@ def encode(value: Any, on_conversion: OnConversion = _ignore) -> bytes:
     """Return the value as JSON. Raises TypeError or ValueError if it has no JSON form."""
     try:
         return _dump(value)
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         form = _json_form(value, [], on_conversion)
     try:
         return _dump(form)
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         return _dump_slowly(form)
 
 

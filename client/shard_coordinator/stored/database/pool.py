@@ -5,7 +5,7 @@ import contextlib
 import logging
 import time
 from collections.abc import Callable
-from typing import Final, TypeVar
+from typing import Final
 
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator.stored.database.databases import (
@@ -20,7 +20,6 @@ from shard_coordinator.stored.database.urls import Database
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 
-T = TypeVar("T")
 
 _HUNG_MAX: Final = 16  # threads whose call has passed its deadline
 _STATEMENT_S_MIN: Final = 30.0  # the driver's and the server's own limit, behind the deadline
@@ -62,7 +61,7 @@ class Pool:
         self._logged_settings: Final[set[str]] = set()
         self._is_closed = False
 
-    async def run(self, call: Callable[[Table, float], T], timeout_s: float) -> T:
+    async def run[T](self, call: Callable[[Table, float], T], timeout_s: float) -> T:
         """Return `call(table, deadline)`. The deadline is a `time.monotonic()`."""
         session = self._idle.pop() if self._idle else self._new_session()
         deadline, is_usable = time.monotonic() + timeout_s, False
@@ -71,7 +70,7 @@ class Pool:
                 result = await session.thread.run(lambda: call(self._open(session), deadline))
         except TimeoutError:
             raise TimeoutError(f"the database did not respond within {timeout_s:.0f} s") from None
-        except (LockedError, RefusedError, StalledError):
+        except LockedError, RefusedError, StalledError:
             is_usable = session.table is not None
             raise
         else:

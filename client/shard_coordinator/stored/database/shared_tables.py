@@ -21,11 +21,11 @@ _HINT: Final = "give each store its own `table`"
 class _Sharing:
     """The stores that have opened one shard on one table."""
 
-    keys_in_memory: dict["TableUser", Collection[str]] = field(default_factory=dict)
-    user_of_key: OrderedDict[str, "TableUser"] = field(default_factory=OrderedDict)
+    keys_in_memory: dict[TableUser, Collection[str]] = field(default_factory=dict)
+    user_of_key: OrderedDict[str, TableUser] = field(default_factory=OrderedDict)
     """The least recently used key is first."""
 
-    def record_use(self, key: str, user: "TableUser") -> "TableUser":
+    def record_use(self, key: str, user: TableUser) -> TableUser:
         """Remember the key among the recent ones, and return the store that used it first."""
         first = self.user_of_key.setdefault(key, user)
         self.user_of_key.move_to_end(key)

@@ -5,7 +5,7 @@ import functools
 import logging
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.errors import FencedOut, Refused
@@ -44,7 +44,6 @@ from shard_coordinator.stored.entries import DELETION, Entry, Loaded, Unreadable
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 
-T = TypeVar("T")
 
 _BYTES_PER_S: Final = 1 << 20  # a large write gets more time
 _WRITE_ROUNDS: Final = 3  # a write is repeated at once after a new fence and after an earlier write
@@ -101,7 +100,7 @@ class SqlBackend:
             queue.close()
         self._pool.close()
 
-    async def _run(self, call: Callable[[Table, float], T]) -> T:
+    async def _run[T](self, call: Callable[[Table, float], T]) -> T:
         return await _once_more(lambda: self._pool.run(call, self._call_s))
 
     def _may_arrive(self, key: str) -> bool:
@@ -327,11 +326,11 @@ class SqlBackend:
             self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 
 
-async def _once_more(call: Callable[[], Awaitable[T]]) -> T:
+async def _once_more[T](call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call that failed quickly, because the server may have closed an idle connection."""
     try:
         return await call()
-    except (TimeoutError, LockedError, RefusedError, StalledError):
+    except TimeoutError, LockedError, RefusedError, StalledError:
         raise
     except Exception:  # noqa: BLE001, S110 - the second attempt raises it if it lasts
         pass

@@ -139,7 +139,7 @@ def _postgresql_options(rest: str) -> dict[str, Any]:
     psycopg = _import("psycopg", "psycopg[binary]")
     try:
         options: dict[str, Any] | None = psycopg.conninfo.conninfo_to_dict(f"postgresql://{rest}")
-    except (psycopg.Error, UnicodeError):
+    except psycopg.Error, UnicodeError:
         options = None
     if options is None:  # outside the handler, so that libpq's text is not chained
         raise ValueError(_MALFORMED)

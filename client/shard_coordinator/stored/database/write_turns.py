@@ -23,9 +23,7 @@ import struct
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
-
-T = TypeVar("T")
+from typing import Final
 
 ATTEMPT_S: Final = 0.02  # SQLite's own wait for the lock; enough on a fast disk
 _NOTE_S: Final = 3 * ATTEMPT_S  # after this, the note's writer may be frozen or dead
@@ -40,7 +38,7 @@ class BusyError(Exception):
     """An attempt did nothing, because another connection has the lock."""
 
 
-def repeat_while_busy(
+def repeat_while_busy[T](
     attempt: Callable[[], T], deadline: float, on_busy: Callable[[], None] = lambda: None
 ) -> T:
     """Return the result of the first attempt that gets the lock, or raise `BusyError`."""
@@ -64,7 +62,7 @@ class WriteTurns:
         self._place: int | None = None  # of this writer's note, while it has one
         self._read_at = -math.inf
 
-    def run(self, attempt: Callable[[], T], deadline: float) -> T:
+    def run[T](self, attempt: Callable[[], T], deadline: float) -> T:
         """Let the waiting writers go first, and then repeat the attempt until it gets the lock."""
         while time.monotonic() < deadline and self._is_anyone_waiting():
             time.sleep(_POLL_S)

@@ -43,7 +43,7 @@ class _Batch:
     __slots__ = ("before", "clones", "given", "originals", "parent", "shape")
 
     def __init__(
-        self, shape: Shape, originals: list[Any], clones: list[Any], parent: "_Batch | None"
+        self, shape: Shape, originals: list[Any], clones: list[Any], parent: _Batch | None
     ) -> None:
         self.shape: Final = shape
         self.originals: Final = originals

@@ -23,7 +23,7 @@ class Splice(NamedTuple):
         """Return the children that the edit takes out of a part that has these fields."""
         return list(fields[self.start : self.stop])
 
-    def inverse(self, fields: Any) -> "Splice":
+    def inverse(self, fields: Any) -> Splice:
         """Return the edit that undoes this one in a part that has these fields."""
         return Splice(self.start, self.start + len(self.children), self.replaced(fields))
 
@@ -48,7 +48,7 @@ class Update(NamedTuple):
         """Return the children that the edit takes out of a part that has these fields."""
         return [*map(fields.get, self.names, repeat(MISSING))]
 
-    def inverse(self, fields: Any) -> "Update":
+    def inverse(self, fields: Any) -> Update:
         """Return the edit that undoes this one in a part that has these fields."""
         keeps_order = not self.moved and all(child is not MISSING for child in self.children)
         return Update(self.names, self.replaced(fields), [] if keeps_order else list(fields))

@@ -28,7 +28,7 @@ class Reading:
         self.names = [*_flatten(views)] if shape.has_names else []
         self.children = _children_of(shape, views)
 
-    def with_children_of(self, parts: list[Any]) -> "Reading":
+    def with_children_of(self, parts: list[Any]) -> Reading:
         """Return the reading of parts that have the same names and sizes as in this one."""
         reading = Reading(self.shape, [])
         reading.sizes, reading.names = self.sizes, self.names
@@ -44,7 +44,7 @@ class Reading:
         # A thread may have added a field between the two passes.
         return dict(zip(self.names[span], self.children[span], strict=False))
 
-    def changed_in(self, later: "Reading") -> list[int]:
+    def changed_in(self, later: Reading) -> list[int]:
         """Return the indexes of the parts that differ."""
         has_same_places = self.sizes == later.sizes and self.names == later.names
         if has_same_places and are_identical(self.children, later.children):

@@ -5,7 +5,7 @@ import contextlib
 import threading
 from collections.abc import Awaitable, Callable, Coroutine
 from types import TracebackType
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.ownership.activity import STATE_USE
@@ -16,12 +16,10 @@ from shard_coordinator.stored.transactions.blocks import Block, open_blocks
 from shard_coordinator.stored.transactions.drafts import Draft
 from shard_coordinator.stored.uses import KeyUse
 
-T = TypeVar("T")
-
 _NO_WORK: Final = contextlib.nullcontext()
 
 
-class Transaction(Generic[T]):
+class Transaction[T]:
     """See `StoredValue.transaction`. `call` awaits a step, and records its error."""
 
     __slots__ = ("_block", "_cache", "_call", "_enclosing", "_use", "_work")

@@ -38,7 +38,7 @@ class ShardSize(NamedTuple):
     """The number of arrivals that were measured."""
 
     @classmethod
-    def of(cls, reports: Collection[MemorySignals], shards: int) -> "ShardSize":
+    def of(cls, reports: Collection[MemorySignals], shards: int) -> ShardSize:
         """Summarise the reports of executors that have so many shards together."""
         return cls(
             sum(one.of_shards for one in reports) / max(1, shards),

@@ -6,7 +6,7 @@ current state before they are proposed.
 
 from dataclasses import replace
 from itertools import filterfalse
-from typing import Final, TypeVar
+from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
 from coordinator.core.controller.balancing.baseline import start_baseline
@@ -63,8 +63,6 @@ from coordinator.core.tracking.in_flight import (
     is_pace_adaptive,
 )
 from coordinator.core.tracking.soft_state import SoftState
-
-T = TypeVar("T")
 
 SLICE_WORK: Final = 5_000
 """Work per step, in shards visited: 1 to 2 ms. A small namespace needs only one step."""
@@ -333,7 +331,7 @@ def _measure(soft: SoftState) -> None:
         soft.samples.baseline, soft.samples.running_baseline = result, None
 
 
-def _one_slice(slices: Incremental[T]) -> T | None:
+def _one_slice[T](slices: Incremental[T]) -> T | None:
     """Run one slice. Return the result if the computation finished."""
     done = 0
     while done < SLICE_WORK:

@@ -69,7 +69,7 @@ class PlannerInput:
         """Each executor's total."""
         return {name: held.total for name, held in self.holdings.by_executor.items()}
 
-    def weighted(self) -> "PlannerInput":
+    def weighted(self) -> PlannerInput:
         """The input to plan on: when balancing by count, every shard weighs 1."""
         if not self.is_by_count:
             return self

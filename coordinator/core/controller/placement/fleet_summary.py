@@ -67,7 +67,7 @@ class Fleet:
 
     def groups(
         self, shards: list[Shard], placed: Container[str]
-    ) -> Iterator[tuple[list[Shard], "Fleet"]]:
+    ) -> Iterator[tuple[list[Shard], Fleet]]:
         """Yield the shards by pool, with the part of the fleet to try. See `Room.groups`.
 
         The parts share this fleet's loads, counts and room.

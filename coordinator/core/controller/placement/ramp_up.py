@@ -50,7 +50,7 @@ class FairShare:
     count: float
 
     @classmethod
-    def of(cls, load: float, count: int, executors: Iterable[PlanExecutor]) -> "FairShare":
+    def of(cls, load: float, count: int, executors: Iterable[PlanExecutor]) -> FairShare:
         """Divide a total load and shard count by the capacity of the open executors."""
         room = sum(executor.capacity for executor in executors if executor.is_open)
         return cls(load / room, count / room) if room > 0.0 else cls(0.0, 0.0)

@@ -8,7 +8,7 @@ from collections import deque
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from itertools import islice, takewhile
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import CloseCause, Executor
@@ -23,8 +23,6 @@ from coordinator.core.state.poison import (
 )
 from coordinator.core.state.strike_index import crashed_executors
 from coordinator.core.tracking.failures.successions import Successions
-
-_Key = TypeVar("_Key")
 
 FORGET_EVERY_S: Final = 10.0
 """Time between scans for expired strikes, which are kept for minutes."""
@@ -172,7 +170,7 @@ class CrashTracker:
         return [s.key for s in running if max(s.since_ms, s.strikes[-1].at_ms) <= oldest_ms]
 
 
-def _drop_old(times: dict[_Key, float], age_max_s: float, now: float) -> list[_Key]:
+def _drop_old[Key](times: dict[Key, float], age_max_s: float, now: float) -> list[Key]:
     """Remove and return the first keys, as far as they are too old or too many."""
     expired = sum(1 for _ in takewhile(lambda at: now - at > age_max_s, times.values()))
     old = [*islice(times, max(expired, len(times) - CRASHES_MAX))]

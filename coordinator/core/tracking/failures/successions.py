@@ -34,7 +34,7 @@ class Place(NamedTuple):
     pool: str
 
     @classmethod
-    def of(cls, namespace: NamespaceState, record: Executor) -> "Place":
+    def of(cls, namespace: NamespaceState, record: Executor) -> Place:
         """The place of a registered executor."""
         return cls(record.profile.host, namespace.pool_of(record))
 

@@ -59,7 +59,7 @@ class LoadCheckpointer:
     @classmethod
     def begin(
         cls, namespace: NamespaceState, now: float, vanished: VanishedLoads
-    ) -> "LoadCheckpointer":
+    ) -> LoadCheckpointer:
         """Create the state for a new term."""
         checkpoint = namespace.saved_loads.complete or LoadCheckpoint(0, ())
         return cls(

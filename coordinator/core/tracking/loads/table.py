@@ -41,12 +41,12 @@ def observed_s(weight: float, horizon_s: float) -> float:
     return inf if weight >= 1.0 else -horizon_s * log1p(-weight)
 
 
-def _doubles(values: list[float]) -> "array[float]":
+def _doubles(values: list[float]) -> array[float]:
     """Build an array, three times faster than its constructor does from a list."""
     return array("d", pack(f"{len(values)}d", *values))
 
 
-def _write(doubles: "array[float]", values: list[float]) -> None:
+def _write(doubles: array[float], values: list[float]) -> None:
     pack_into(f"{len(values)}d", doubles, 0, *values)
 
 
@@ -86,7 +86,7 @@ class LoadBlock:
         return self.live == len(self.keys)
 
     @property
-    def means(self) -> "array[float]":
+    def means(self) -> array[float]:
         """The mean loads in key order."""
         return array("d", map(truediv, self.totals, self.weights))
 

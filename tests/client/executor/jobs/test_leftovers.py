@@ -3,7 +3,6 @@
 import asyncio
 import contextlib
 import re
-import sys
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from itertools import accumulate
@@ -142,12 +141,6 @@ async def in_shield(work):
     await asyncio.shield(work())
 
 
-async def in_python_task(work):
-    task = asyncio.tasks._PyTask(work())  # as with nest_asyncio
-    vars(task)  # which hides its attributes from the garbage collector's list
-    await asyncio.wait([task])
-
-
 async def in_clean_up(work):
     async def child():
         try:
@@ -174,8 +167,6 @@ async def in_later_task(work):
         (in_later_task, "OSError"),
         (in_wait, "TimeoutError"),
         (in_shield, "TimeoutError"),
-        # From 3.14 on, asyncio itself does not list such a task.
-        *([(in_python_task, "TimeoutError")] if sys.version_info < (3, 14) else []),
         (in_clean_up, "TimeoutError"),
     ],
 )

@@ -247,7 +247,6 @@ async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(ca
     assert "shards_not_saved executor=a keys=['0']" in caplog.text
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 async def test_shards_start_and_stop_under_the_eager_task_factory():
     async def run(_shard):
         yield

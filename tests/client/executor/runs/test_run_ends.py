@@ -489,7 +489,6 @@ async def test_a_surviving_worker_gets_no_job_beside_the_next_run():
         assert [worker.cancelled() for worker in workers] == [True, False]
 
 
-@pytest.mark.skipif(not hasattr(asyncio, "eager_task_factory"), reason="needs Python 3.12")
 @pytest.mark.parametrize("kind", ["owner", "task"])
 async def test_children_end_under_the_eager_task_factory(kind):
     asyncio.get_running_loop().set_task_factory(asyncio.eager_task_factory)
@@ -555,7 +554,7 @@ async def save_after_a_failed_group(_shard, log):
                 tasks.create_task(fail_at_end())
         finally:
             with contextlib.suppress(asyncio.CancelledError):
-                await asyncio.sleep(0)  # from Python 3.13 on, the group repeats its cancellation
+                await asyncio.sleep(0)  # the group repeats its cancellation
 
 
 async def save_after_a_timeout(_shard, log):

@@ -323,7 +323,7 @@ async def test_a_task_that_swallows_its_cancellation_ends_before_the_next_owner_
 async def test_a_swallowed_cancellation_is_raised_again_by_the_next_job():
     async def run(shard):
         while True:
-            with contextlib.suppress(asyncio.CancelledError):  # as `wait_for` may in Python 3.11
+            with contextlib.suppress(asyncio.CancelledError):
                 await forever()
             with contextlib.suppress(Exception), shard.in_use():
                 pass

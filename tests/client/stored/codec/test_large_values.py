@@ -432,7 +432,7 @@ def test_a_serializer_that_adds_the_time_causes_no_write_as_time_passes(unknown,
 
 @dataclasses.dataclass
 class Tree:
-    children: list["Tree"]
+    children: list[Tree]
 
 
 def test_a_part_that_becomes_the_whole_value_does_not_inherit_its_unknown_fields():

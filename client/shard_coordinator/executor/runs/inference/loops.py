@@ -22,9 +22,9 @@ After the last block they are refused too, so that each can put its message back
 have also ended without a block, they wait only for a second: Socket.IO's reader starts the same
 function for an event and for a response.
 
-A paused loop may also lose the run's cancellation: Python 3.11's `wait_for` drops it if the result
-has arrived meanwhile, and may drop a repeated one too. Such a loop gets the cancellation from its
-next `create_task` for the refused function. An earlier moment could cut a clean-up short.
+A paused loop may also lose the run's cancellation, in code that catches it and goes on. Such a loop
+gets the cancellation from its next `create_task` for the refused function. An earlier moment could
+cut a clean-up short.
 """
 
 import asyncio

@@ -30,15 +30,15 @@ class WatchedMember(Member):
     has_seen_stop = False  # so it may be cleaning up
     serves_others = False  # it is shared, and it or a task of it has worked for another shard
     _has_just_checked = False
-    _grandparent: "weakref.ref[WatchedMember] | None" = None
+    _grandparent: weakref.ref[WatchedMember] | None = None
 
-    def __init__(self, parent: "WatchedMember | None" = None, work: object = None) -> None:
+    def __init__(self, parent: WatchedMember | None = None, work: object = None) -> None:
         super().__init__(parent, work)
         if parent is not None:
             self._grandparent = parent._parent  # noqa: SLF001 - the same class
             self.began_without_wait = parent.has_just_got_slot or parent.has_just_started_task
 
-    def lineage(self) -> list["WatchedMember"]:
+    def lineage(self) -> list[WatchedMember]:
         """Return it and its ancestors, also past a parent that has only started it and ended."""
         line = [self, *self.ancestors()]
         reference = line[-1]._grandparent  # noqa: SLF001 - the same class

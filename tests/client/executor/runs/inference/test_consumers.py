@@ -47,11 +47,10 @@ LOSSLESS = [
 BOUNDED = [
     *((shape, limit, 0) for shape in LAYOUTS for limit in LIMITS if limit not in SEMAPHORES),
     *((shape, "anyio_semaphore", 0) for shape in VARIANTS),
-    # Python 3.11's `wait_for` goes on in a task of its own, and then drops the cancellation.
-    ("waits_for_slot_in_wait_for", "anyio_semaphore", 1),
-    ("takes_in_wait_for", "none", 1),
-    ("takes_in_wait_for_with_anyio", "none", 1),
-    ("child_takes_in_wait_for", "anyio_semaphore", 1),
+    ("waits_for_slot_in_wait_for", "anyio_semaphore", 0),
+    ("takes_in_wait_for", "none", 0),
+    ("takes_in_wait_for_with_anyio", "none", 0),
+    ("child_takes_in_wait_for", "anyio_semaphore", 0),
     ("wait_on_set", "none", 0),
     ("wait_on_set_in_helper", "none", 0),
     ("forgets_its_loop", "anyio_semaphore", 2),  # it may be shared, until it goes on after the run

@@ -1,45 +1,22 @@
-"""Errors that name the remedy when `with` and `async with` are confused."""
+"""The context manager of an `in_use` block."""
 
 import contextlib
 import functools
 from collections.abc import Callable, Iterator
 from types import TracebackType
-from typing import Any, Final, NoReturn, ParamSpec, TypeVar
-
-P = ParamSpec("P")
-F = TypeVar("F", bound=Callable[..., object])
+from typing import Any, Final
 
 _ENDED: Final = object()
-
-
-class WrongWithError(TypeError, AttributeError):
-    """A TypeError like Python's own, for which `hasattr` still returns False."""
-
-
-class WrongWith:
-    """Takes the place of the `__enter__` or `__aenter__` that a class does not support.
-
-    A method that raises would mislead code that tests which kind of context manager it has.
-    """
-
-    def __init__(self, remedy: str) -> None:
-        self._remedy: Final = remedy
-
-    def __get__(self, instance: object, owner: type | None = None) -> NoReturn:
-        raise WrongWithError(self._remedy)
 
 
 class InUse:
     """The result of `Shard.in_use`: a context manager that is also a decorator.
 
-    It runs the generator itself, because the result of `contextlib.contextmanager` takes no
-    `__aenter__`, and a wrapper around that would slow down every block.
+    It runs the generator itself. The result of `contextlib.contextmanager` fails with an obscure
+    AttributeError if it is entered twice, and a wrapper around it would slow down every block.
     """
 
     __slots__ = ("_args", "_generator", "_options", "_steps")
-    __aenter__ = WrongWith(
-        "write `with shard.in_use():` without `async`; the block may still contain `await`"
-    )
 
     def __init__(self, generator: Any, args: tuple[Any, ...], options: dict[str, Any]) -> None:
         self._generator, self._args, self._options = generator, args, options
@@ -68,13 +45,13 @@ class InUse:
                 raise
             error.__traceback__ = trace  # without this frame, which refers to the error
 
-    def __call__(self, function: F) -> F:
+    def __call__[F: Callable[..., object]](self, function: F) -> F:
         """Run each call of the function in a block."""
         manager = contextlib.contextmanager(self._generator)(*self._args, **self._options)
         return manager(function)
 
 
-def in_use_manager(generator: Callable[P, Iterator[None]]) -> Callable[P, InUse]:
+def in_use_manager[**P](generator: Callable[P, Iterator[None]]) -> Callable[P, InUse]:
     """Like `contextlib.contextmanager`, for an `in_use` method. It must suppress no error."""
 
     @functools.wraps(generator)
