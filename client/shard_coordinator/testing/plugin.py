@@ -11,6 +11,7 @@ from typing import cast
 
 import pytest
 
+from shard_coordinator._support.signatures import signature_of
 from shard_coordinator.testing.cluster import LocalCluster
 from shard_coordinator.testing.private import private_node
 
@@ -47,7 +48,7 @@ def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
     should_run = _NAME in pyfuncitem.fixturenames and inspect.iscoroutinefunction(pyfuncitem.obj)
     if not should_run:
         return None
-    names = inspect.signature(pyfuncitem.obj).parameters
+    names = signature_of(pyfuncitem.obj).parameters
     cluster = cast("LocalCluster", pyfuncitem.funcargs[_NAME])
 
     async def run() -> None:

@@ -4,12 +4,15 @@
 plugin, and is an in-process coordinator on virtual time.
 """
 
-from typing import Self
+from typing import TYPE_CHECKING, Self
 
 import pytest
 
 from shard_coordinator import Executor, Router, Shard
-from shard_coordinator.testing import LocalCluster, LoneShard, freeze
+from shard_coordinator.testing import LoneShard, freeze
+
+if TYPE_CHECKING:
+    from shard_coordinator.testing import LocalCluster
 
 
 class Counters:

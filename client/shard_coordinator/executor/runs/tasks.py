@@ -14,6 +14,7 @@ from shard_coordinator._support.frameworks.django_locals import copy_locals
 from shard_coordinator._support.frameworks.flask_context import current_app
 from shard_coordinator._support.frameworks.flask_sessions import report_shared_session
 from shard_coordinator._support.hints import log_hint
+from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.executor.runs.run import Run
@@ -35,7 +36,7 @@ def require_task_function(function: ShardTask) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function!r} is a generator function; register it with `@executor.shard`")
     try:
-        inspect.signature(function).bind("shard")
+        signature_of(function).bind("shard")
     except TypeError as error:
         raise TypeError(f"{function!r} must be a function that takes the shard: {error}") from None
     except ValueError:  # a built-in function without a signature
@@ -134,7 +135,7 @@ class TaskRun(Run):
             failure = RuntimeError(f"{error_text(error)} in the task")
             failure.__cause__ = error
             return failure
-        except (KeyboardInterrupt, GeneratorExit):
+        except KeyboardInterrupt, GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - a library's own kind
             return error

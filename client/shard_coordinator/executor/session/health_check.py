@@ -15,6 +15,7 @@ from concurrent.futures import Future
 from typing import Any, Final
 
 from shard_coordinator._support.contexts import on_pool_call
+from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import error_text, is_async, run_callback
 from shard_coordinator._support.user_code.redaction import redacted
@@ -45,7 +46,7 @@ def validate_health(function: object) -> None:
 
 def _needs_arguments(function: Callable[..., object]) -> bool:
     try:
-        inspect.signature(function, follow_wrapped=False).bind()
+        signature_of(function, follow_wrapped=False).bind()
     except ValueError:  # some functions in C have no signature
         return False
     except TypeError:
