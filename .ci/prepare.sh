@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Functions that install what the tests need. Sourced in the repository's root. Needs Debian and root.
+# Functions that install what the tests need. Sourced in the repository's root. Needs Debian, root and Node.js 26.
 
 # Runs in a subshell, so that its trap fires as soon as the installation ends.
 install_missing() (
@@ -24,9 +24,12 @@ install_missing() (
 )
 
 install_for_gate() {
+  # Debian's own Node.js is too old for the examples.
+  node -e 'process.exit(parseInt(process.versions.node) < 26 ? 1 : 0)' ||
+    { echo "The tests need Node.js 26 or newer. Put its node command on the PATH." >&2; return 1; }
   # prometheus provides promtool, and systemd provides systemd-analyze.
   install_missing postgresql pgbouncer mariadb-server redis-server nginx haproxy prometheus \
-    iptables iproute2 nodejs systemd jq sqlite3 gcc libc6-dev busybox
+    iptables iproute2 systemd jq sqlite3 gcc libc6-dev busybox
   make setup-extras
 }
 

@@ -19,10 +19,13 @@ jobs:
       image: python:3.14-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0 # the compatibility tests unpack earlier releases from the history
           persist-credentials: false
       - name: Let root use the checkout, which belongs to the runner's user
         run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - run: .ci/run

@@ -25,11 +25,13 @@ jobs:
       image: python:3.14-bookworm
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v7
         with:
           fetch-depth: 0
           persist-credentials: false
       - run: git config --system --add safe.directory "$GITHUB_WORKSPACE"
-      - run: apt-get -qq update && apt-get -qq install --yes --no-install-recommends npm
+      - uses: actions/setup-node@v7
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
       - run: .ci/run-all ${{ matrix.parts }}

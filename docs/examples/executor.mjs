@@ -1,4 +1,4 @@
-// An executor for Node.js 18 or newer, with no dependencies. It implements ../protocol.md.
+// An executor for Node.js 26 or newer, with no dependencies. It implements ../protocol.md.
 //
 //     node executor.mjs NAMESPACE NAME URL [URL ...]
 //
@@ -67,11 +67,10 @@ async function request(method, path, body, timeoutMs = 2500) {
   const executor = [namespace, "executors", name].map(encodeURIComponent).join("/");
   const headers = body ? { "Content-Type": "application/json" } : {};
   if (process.env.SHARD_TOKEN) headers.Authorization = `Bearer ${process.env.SHARD_TOKEN}`;
-  const timeout = new AbortController();
-  const timer = setTimeout(() => timeout.abort(), timeoutMs); // It covers reading the body too.
+  const signal = AbortSignal.timeout(Math.ceil(timeoutMs)); // It covers reading the body too.
   try {
     const url = new URL(`/v1/namespaces/${executor}${path}`, urls[index]);
-    const options = { method, headers, body: JSON.stringify(body), signal: timeout.signal };
+    const options = { method, headers, body: JSON.stringify(body), signal };
     const response = await fetch(url, options);
     const { status } = response;
     const isStale = Number(response.headers.get("X-Leader-Contact-Seconds")) > 3;
@@ -83,8 +82,6 @@ async function request(method, path, body, timeoutMs = 2500) {
   } catch (error) {
     nodeIndex = (index + 1) % urls.length;
     return { status: 0, body: { detail: String(error.cause ?? error) } };
-  } finally {
-    clearTimeout(timer);
   }
 }
 
@@ -171,7 +168,7 @@ function endLease(deadline) {
     lastHeld.set(shard.key, shard.epoch);
     revoke(shard, deadline);
   }
-  return Promise.all([...shards.values()].map((shard) => shard.stopped));
+  return Promise.all(shards.values().map((shard) => shard.stopped));
 }
 
 /** Whether the lease is valid. Stops every shard if it is about to end. */
@@ -288,7 +285,7 @@ const acknowledge = (ack) => unsentAcks.set(`${ack.kind} ${ack.key}`, ack);
 /** Sends one batch. Returns false if there was none, or if it must be sent again. */
 async function sendAcks() {
   if (unsentAcks.size === 0) return false;
-  const batch = [...unsentAcks].slice(0, 200);
+  const batch = unsentAcks.entries().take(200).toArray();
   const body = { incarnation };
   for (const [, { kind, ...ack }] of batch) (body[kind] ??= []).push(ack);
   if ((await request("POST", "/acks", body)).status !== 200) return false;

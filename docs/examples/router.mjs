@@ -1,4 +1,4 @@
-// A router for Node.js 18 or newer, with no dependencies. It implements ../protocol.md.
+// A router for Node.js 26 or newer, with no dependencies. It implements ../protocol.md.
 //
 //     node router.mjs NAMESPACE URL [URL ...]
 //
@@ -24,14 +24,8 @@ const backOff = () => sleep(100 + 200 * Math.random());
 
 /** Sends one request. The timeout covers reading the body too. */
 async function get(url, headers, timeoutMs) {
-  const timeout = new AbortController();
-  const timer = setTimeout(() => timeout.abort(), timeoutMs);
-  try {
-    const response = await fetch(url, { headers, signal: timeout.signal });
-    return { status: response.status, headers: response.headers, text: await response.text() };
-  } finally {
-    clearTimeout(timer);
-  }
+  const response = await fetch(url, { headers, signal: AbortSignal.timeout(timeoutMs) });
+  return { status: response.status, headers: response.headers, text: await response.text() };
 }
 
 /** A proxy's own response, such as a 404 while it has no route, says nothing about the cluster. */

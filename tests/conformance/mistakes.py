@@ -332,7 +332,8 @@ AT_EVENTS = {
             "stalled_body",
             "watches no deadline while it reads a body",
             [
-                ("const result = await", "clearTimeout(timer); reads += 1;\nconst result = await"),
+                ("JSON.stringify(body), signal }", "JSON.stringify(body) }"),
+                ("const result = await", "reads += 1;\nconst result = await"),
                 ("if (isFromNode(status, result))", "reads -= 1;\nif (isFromNode(status, result))"),
                 (IS_ENDING, f"!reads && {IS_ENDING}"),
                 at_first("let reads = 0;"),

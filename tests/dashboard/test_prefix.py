@@ -14,7 +14,7 @@ NODE = shutil.which("node") or ""
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not NODE, reason="node is not installed (Debian: nodejs)")
+@pytest.mark.skipif(not NODE, reason="needs Node.js (the node command)")
 @pytest.mark.parametrize("base", ["https://example.test", "https://example.test/a/shards"])
 def test_requests_keep_the_path_prefix(base):
     # The slash in the page's fragment must not be taken for part of the path.
@@ -29,7 +29,7 @@ def test_requests_keep_the_path_prefix(base):
 
 
 @pytest.mark.long
-@pytest.mark.skipif(not NODE, reason="node is not installed (Debian: nodejs)")
+@pytest.mark.skipif(not NODE, reason="needs Node.js (the node command)")
 def test_a_proxys_own_404_leads_to_the_next_node():
     script = f"""
         const location = new URL("https://proxy.test/");
