@@ -115,7 +115,7 @@ test-python: ## run the kit's quick tests on another Python (PYTHON=python3.15; 
 	@$(call environment,$(FOLDER)) '.[server,cli,dev]'
 	@$(FOLDER)/bin/python -m pytest -o 'testpaths=tests/client tests/asgi' -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
 
-test-installed: setup ## run the deployments under systemd, Docker and Podman (needs root, debootstrap and systemd-container)
+test-installed: setup ## run the deployments under systemd, Docker and Podman (needs root, debootstrap, systemd-container and micromamba)
 	@$(PYTEST) tests/installed $(ARGS)
 
 # Chainlit needs an older mcp than the other recipes. Status 5 means that ARGS selected no test.

@@ -2,11 +2,13 @@
 # usage: unshare --mount build-debian.sh FOLDER, in the repository's root
 #
 # Builds Debian 13 with systemd, Docker and Podman. This is the only step that uses the network.
-# Its Python is 3.13, so its /base.tar can replace the image python:3.13-slim.
+# Debian's Python is too old, so it gets conda-forge's. Its /base.tar can then replace the image
+# python:3.14-slim.
 set -euo pipefail
 system=$1
 
-debootstrap --variant=minbase --include=python3-venv,ca-certificates trixie "$system"
+debootstrap --variant=minbase --include=ca-certificates trixie "$system"
+cp "$(command -v micromamba)" "$system/tmp"
 echo machine >"$system/etc/hostname"
 echo '127.0.0.1 localhost machine n1.example' >"$system/etc/hosts"
 # The mirrors may use a locally trusted CA.
@@ -19,7 +21,10 @@ export DEBIAN_FRONTEND=noninteractive PIP_CERT=/etc/ssl/certs/ca-certificates.cr
 update-ca-certificates
 apt-get clean
 # As in the real image, python and pip are in /usr/local/bin.
-python3 -m venv /usr/local
+/tmp/micromamba create --quiet --yes --root-prefix /tmp/mamba --prefix /opt/python --channel conda-forge \
+  --ssl-verify "$PIP_CERT" python=3.14
+rm -r /tmp/mamba /tmp/micromamba
+/opt/python/bin/python -m venv /usr/local
 pip download --no-cache-dir --dest /wheels --require-hashes -r /tmp/requirements.lock
 pip download --no-cache-dir --dest /wheels hatchling setuptools
 printf '[global]\nno-index = true\nfind-links = /wheels\n' >/etc/pip.conf

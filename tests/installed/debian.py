@@ -2,7 +2,7 @@
 
 The container has its own mounts and cgroups, and a network with no link to the host. The engines,
 nodes and workers all run inside it. Needs root, `apt install debootstrap systemd-container`, Linux
-5.14 with cgroup v2, and for the build a Debian mirror and a package index.
+5.14 with cgroup v2, and for the build micromamba, a Debian mirror and a package index.
 """
 
 import os
@@ -18,7 +18,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TOOLS = ("debootstrap", "systemd-nspawn", "git")
+TOOLS = ("debootstrap", "systemd-nspawn", "git", "micromamba")
 # Allows for slow mirrors and package indexes.
 INSTALL_WITHIN_S = 1200.0
 BOOT_WITHIN_S = 120.0
