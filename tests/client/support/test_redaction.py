@@ -3,6 +3,7 @@
 import random
 import string
 import subprocess
+from pathlib import Path
 
 import pytest
 
@@ -46,6 +47,8 @@ UUID = "0b9f6c1e-7a52-4d3b-9c80-5e1f2a6d7b34"
         "cannot open app:«abc»@tcp(db:3306)/app",
         "Invalid API key: «abc123»",
         "request(auth=«('ann', 'abc')»)",
+        "Command '['/a b/mysql', «'-pabc', 'ap»",
+        "Command ['mysql', «'-pabc', 'ap»",
         "sync --api-token «abc» --all",
         "Incorrect key provided: «sk-made-Up4Xq9Lm2Zr7Tb1Vc8Nd». Check it.",
         "[SQL: UPDATE t SET a=?]\n[parameters: «('abc',)]»\n(Background)",
@@ -58,18 +61,34 @@ def test_the_marked_parts_are_masked(marked):
     assert redacted("".join(parts)) == "***".join(parts[::2])
 
 
-@pytest.mark.parametrize("command", [["mysql", "-pabc", "app"], "mysql -p'abc' app"])
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["mysql", "-pabc", "app"],
+        ("mysql", "-p'abc"),
+        [Path("/bin/mysql"), "-pabc"],
+        ["/mysql 8/client", "-pabc"],
+        "mysql -p'abc' app",
+        b"mysql -pabc",
+    ],
+)
 def test_a_failed_command_keeps_only_its_program(command):
-    text = redacted(str(subprocess.CalledProcessError(2, command)))
-    assert "mysql" in text
-    assert "exit status 2" in text
-    assert "abc" not in text
+    for error, cause in [
+        (subprocess.CalledProcessError(2, command), "exit status 2"),
+        (subprocess.CalledProcessError(-9, command), "SIGKILL"),
+        (subprocess.TimeoutExpired(command, 5), "5 seconds"),
+        (f"Command {command!r} returned non-zero exit status 2.", "status 2"),  # Python 3.15
+    ]:
+        text = redacted(str(error))
+        assert ("mysql" in text, cause in text, "abc" in text) == (True, True, False), text
 
 
 @pytest.mark.parametrize(
     "text",
     [
         "InvalidToken: The token has expired",
+        "Command ['sync'] returned non-zero exit status 2. Command 'sync' died with 9.",
+        "Command 'sync all' not found",
         'FATAL: password authentication failed for user "app"',
         "Access denied for user 'app'@'10.0.0.7' (using password: YES)",
         "SSLCertVerificationError: HTTPSConnectionPool(host='ip-10-0-0-1-eu-west-1', port=443)",

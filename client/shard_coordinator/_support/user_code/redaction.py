@@ -28,6 +28,7 @@ _ERROR_CLASS: Final = r"[A-Z][A-Za-z0-9]{0,60}(?:Error|Exception|Timeout|Denied)
 # What follows the colon in "cannot refresh token: 401 Unauthorized".
 _CAUSE: Final = rf"[45]\d\d|HTTP|JWT|\[Errno|\[SSL|(?:invalid|expired)_[a-z]+|{_ERROR_CLASS}"
 _NO_WORD: Final = rf"(?!(?-i:[A-Z]?[a-z]{{1,15}}(?:'t)?|{_CAUSE})[.,:;]?(?:\s|$)|error=|realm=)"
+_OUTCOME: Final = r"(?:returned|died|timed) "
 _THREE_WORDS: Final = r"(?!bearer|basic|token)[a-z]+ [a-z]+ [a-z]+"
 _NO_SENTENCE: Final = rf"(?!(?-i:{_CAUSE}|{_THREE_WORDS})[.,:;]?(?:\s|$))"
 
@@ -52,8 +53,13 @@ _RULES: Final = tuple(
         (_CREDENTIAL_HINTS, rf"((?<!using ){_CREDENTIAL}: ){_NO_WORD}{_VALUE}"),
         # --password x
         ("--", rf"((?<!-)--[\w-]{{0,20}}{_CREDENTIAL} ){_VALUE}"),
-        # The arguments in the errors of `subprocess`.
-        ("command", r"(\bCommand '[^\s']*(?:'[^']*',)? )(?:.*(?=' (?:returned|died|timed) )|'.*)"),
+        # The arguments in the errors of `subprocess`, whose quotes depend on the version of Python.
+        (
+            "command",
+            rf"""(\bCommand b?['"(\[]\S* )(?!{_OUTCOME}).*(?=['")\]] {_OUTCOME})""",
+        ),
+        # The same for a list that has lost its end.
+        ("command", r"""(\bCommand '?[(\[][^\s']*'[^']*'\)?, )(?!\*\*\*).*"""),
         # The values in SQLAlchemy's and Pydantic's errors.
         ("parameters input_value", r"(\[parameters: |\binput_value=)[^\n]*"),
         ("-----", r"(PRIVATE KEY-----).*"),
