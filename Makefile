@@ -7,13 +7,13 @@ TEST_SEED ?= 0
 PYTHONHASHSEED ?= $(TEST_SEED)
 SEEDED := env TEST_SEED=$(TEST_SEED) PYTHONHASHSEED=$(PYTHONHASHSEED)
 PYTEST := $(SEEDED) $(BIN)/python -m pytest
-CHECK_VERSION := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "%s is Python %s. Delete $(VENV), and run make with PYTHON=python3.14 or newer." % (sys.executable, sys.version.split()[0]))'
+CHECK_VERSION := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "%s is Python %s. Run make with PYTHON=python3.14 or newer, and without an older $(VENV)." % (sys.executable, sys.version.split()[0]))'
 INSTALL := $(BIN)/python $(CHECK_VERSION) && $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
 FETCH_NPM := .ci/fetch-npm-file.sh $(VENV)
 # `pip install .` replaces the editable install with a copy, and later edits would then have no effect.
 IMPORTS_A_COPY := $(BIN)/python -I -c 'import importlib.util, os, sys; kit = importlib.util.find_spec("shard_coordinator"); \
   sys.exit(not kit or os.path.samefile(kit.submodule_search_locations[0], "client/shard_coordinator"))'
-KEEP_EDITABLE := if $(IMPORTS_A_COPY); then \
+KEEP_EDITABLE := $(BIN)/python $(CHECK_VERSION) && if $(IMPORTS_A_COPY); then \
   echo "$(VENV) has another copy of the project. Replacing it with an editable install of this folder." >&2; $(INSTALL) .; fi
 # $(call environment,FOLDER) creates an environment apart from .venv, and installs the requirements that follow it.
 environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/python -m pip install --quiet --disable-pip-version-check uv; }; } \
