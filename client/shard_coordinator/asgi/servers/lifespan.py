@@ -46,7 +46,10 @@ class Lifespan:
                     await self._receive()
                 await self._send({"type": "lifespan.shutdown.complete"})
         finally:
-            await self._close()
+            # `_send` has closed before any later message. Hypercorn cancels this task right after
+            # such a message, and its worker fails if the task is still waiting for something.
+            if self._sent in {"", "lifespan.startup.complete"}:
+                await self._close()
 
     async def _receive(self) -> Message:
         message = await self._server_receive()
