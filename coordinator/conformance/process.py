@@ -123,8 +123,8 @@ class Process:
 
     def _end_with_writer(self, run: Run) -> None:
         try:
-            writer = os.pidfd_open(run.started_by)
-        except AttributeError, OSError:  # this Python or kernel lacks it, or the writer has ended
+            writer = kernel.open_process(run.started_by)
+        except OSError:  # this kernel cannot do it, or the writer has ended
             return
 
         def end() -> None:

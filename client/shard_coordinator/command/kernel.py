@@ -10,6 +10,7 @@ import time
 
 _IS_LINUX = sys.platform == "linux"
 _PR_SET_CHILD_SUBREAPER = 36
+_SYS_PIDFD_OPEN = 434
 _libc = ctypes.CDLL(None, use_errno=True)
 
 
@@ -59,6 +60,13 @@ class KillTimer:
         _check(self._library.timer_settime(self._timer, 0, setting, None))
 
 
+def open_process(pid: int) -> int:
+    """Like `os.pidfd_open`, which conda-forge's builds of Python lack. Raises outside Linux."""
+    if not _IS_LINUX:
+        raise OSError("only Linux has descriptors for processes")
+    return _check(_libc.syscall(*map(ctypes.c_long, (_SYS_PIDFD_OPEN, pid, 0))))
+
+
 def descendants() -> list[int]:
     """Return the IDs of this process's descendants, parents first."""
     family = [os.getpid()]
@@ -103,7 +111,8 @@ def _read(path: str) -> bytes:
         return b""
 
 
-def _check(result: int) -> None:
-    if result != 0:
+def _check(result: int) -> int:
+    if result < 0:
         number = ctypes.get_errno()
         raise OSError(number, os.strerror(number))
+    return result
