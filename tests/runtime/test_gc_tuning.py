@@ -147,14 +147,14 @@ def test_objects_are_unfrozen_for_each_round_of_garbage_but_not_for_live_data():
         GcTuner(count_live=count_live).install()
         gc.disable()
         for _ in range(3):
-            cycles = [Cycle() for _ in range(FOREIGN_OBJECTS_MAX + 1)]
+            cycles = [Cycle() for _ in range(2 * FOREIGN_OBJECTS_MAX)]
             gc.collect()  # the estimate of 0 does not explain these, so the memory check unfreezes
             cycles.clear()
             gc.collect()  # collects the unfrozen objects
         assert unfreeze.call_count == 3
 
         # As many objects again cause no unfreezing if the estimate accounts for them.
-        _live_data = [[] for _ in range(FOREIGN_OBJECTS_MAX + 1)]
+        _live_data = [[] for _ in range(2 * FOREIGN_OBJECTS_MAX)]
         count_live.return_value = FOREIGN_OBJECTS_MAX
         gc.collect()
         assert unfreeze.call_count == 3

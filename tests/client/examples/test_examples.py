@@ -215,7 +215,7 @@ async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
         assert len(added_tasks) == 12 * len(list_names)
         for consumer in consumers:
             consumer.cancel()
-    with sqlite3.connect(tmp_path / "tasks.sqlite") as database:
+    with contextlib.closing(sqlite3.connect(tmp_path / "tasks.sqlite")) as database:
         # Taking a task deletes its row.
         assert database.execute("SELECT count(*) FROM tasks").fetchone() == (0,)
 

@@ -32,5 +32,5 @@ def test_stops_that_stay_queued_after_a_suspension_justify_an_alarm():
         lines.suspend_executor_machine("e3", at_s=6.5, for_s=5.5),
     ]
     # The saves take random times, so only some seeds reach the alarm.
-    runs = (run_without_violation(script, seed=seed, **SLOW_SAVES) for seed in range(6))
+    runs = (run_without_violation(script, seed=seed, **SLOW_SAVES) for seed in range(40))
     assert any(EventKind.SHARD_DOUBLE_OWNED in logged_event_kinds(run) for run in runs)

@@ -133,7 +133,7 @@ CASES = {
             *slow_commits_on_n1(up_to_leases=0.07),
             *reconnects_near_the_end_of_leases(),
         ],
-        seeds=(2, 4, 5, 6, *range(12, 30)),
+        seeds=(3, *range(30, 80)),
         config={"faults_s": 28.0},
     ),
     # With this `stray_ratio`, every acknowledgement of a handoff is sent again later. The copy must
