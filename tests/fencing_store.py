@@ -56,6 +56,9 @@ class FencingStore:
         return self
 
     def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
         self._database.close()
 
     def write(self, owned: Owned, writer: str, value: str = "") -> None:

@@ -92,6 +92,7 @@ async def running_workers(
         await until(all_shards_are_written, TIMEOUT_S)
         yield workers
     finally:
+        workers.store.close()
         await workers.operator.close()
         await nodes.close_connections()
 
