@@ -26,7 +26,7 @@ class RequestState(dict[str, Any]):
 
     def get(self, name: str, default: Any = None) -> Any:
         """See `dict`."""
-        return self[name] if name in self else default  # noqa: SIM401 - this is `get`
+        return self[name] if name in self else default
 
     def __setitem__(self, name: str, value: Any) -> None:
         # `shard_state |= ...` assigns the copy again, after it has changed it in place.
