@@ -118,13 +118,14 @@ test-python: ## run the kit's quick tests on another Python (PYTHON=python3.15; 
 test-installed: setup ## run the deployments under systemd, Docker and Podman (needs root, debootstrap, systemd-container and micromamba)
 	@$(PYTEST) tests/installed $(ARGS)
 
-# Chainlit needs an older mcp than the other recipes. Status 5 means that ARGS selected no test.
+# Chainlit needs an older mcp and OpenTelemetry than the other recipes.
+# Status 5 means that ARGS selected no test.
 CHAINLIT_TESTS := $(foreach name,keeps_its_count breaks_without_the_middleware,'tests/recipes/test_frameworks.py::test_a_session_$(name)[Chainlit]')
 test-recipes: ## run docs/web/recipes.md with the real libraries and their clients (needs chromium)
 	@$(call environment,build/recipes) '.[server,cli,dev,recipes]'
 	@for file in tests/recipes/older/*.txt; do build/recipes/bin/uv pip install --quiet --python build/recipes \
 	  --target build/recipes/older/$$(basename $$file .txt) --requirement $$file || exit 1; done
-	@$(call environment,build/chainlit) '.[server,cli,dev,browser]' chainlit
+	@$(call environment,build/chainlit) '.[server,cli,dev,browser]' chainlit 'opentelemetry-sdk<1.46'
 	@build/recipes/bin/python -m pytest tests/recipes $(addprefix --deselect=,$(CHAINLIT_TESTS)) $(ARGS) || test $$? = 5
 	@build/chainlit/bin/python -m pytest $(CHAINLIT_TESTS) $(ARGS) || test $$? = 5
 

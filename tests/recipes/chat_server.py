@@ -9,6 +9,20 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 INTERVAL_S = 0.3
+BOT_FLAGS = (
+    "can_join_groups",
+    "can_read_all_group_messages",
+    "supports_guest_queries",
+    "supports_inline_queries",
+    "needs_inline_query_location",
+    "can_connect_to_business",
+    "has_main_web_app",
+    "has_topics_enabled",
+    "allows_users_to_create_topics",
+    "has_topic_sidebar",
+    "can_manage_bots",
+    "supports_join_request_queries",
+)
 
 
 class ChatServer:
@@ -29,7 +43,7 @@ class ChatServer:
             yield str(server.make_url(""))
 
     async def _get_me(self, _request):
-        user = {"id": 1, "is_bot": True, "first_name": "bot"}
+        user = {"id": 1, "is_bot": True, "first_name": "bot"} | dict.fromkeys(BOT_FLAGS, False)
         return web.json_response({"ok": True, "result": user})
 
     async def _get_updates(self, request):
