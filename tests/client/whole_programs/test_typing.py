@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 HERE = Path(__file__).parent
-ROOT = HERE.parents[1]
+ROOT = HERE.parents[2]
 
 # By description, a line of user code that mypy must reject.
 WRONG_LINES = {
@@ -38,7 +38,7 @@ def run_mypy(*files):
 
 
 def test_user_code_is_strictly_typed():
-    result = run_mypy(HERE / "user_code.py", HERE / "testing" / "user_tests.py")
+    result = run_mypy(HERE / "user_code.py", HERE.parent / "testing" / "user_tests.py")
     assert result.returncode == 0, result.stdout
 
 
