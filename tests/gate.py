@@ -14,6 +14,7 @@ from tests.rig.releases import LAST_RELEASE
 STAGES = {
     "ownership": [
         *sorted({bug.check for bug in BUGS.values()}),
+        "tests/asgi/histories/test_histories.py::test_a_random_history_has_no_anomaly[sqlite-0]",
         "tests/client/whole_programs/test_plain_programs.py",
         "tests/consensus/storage/test_failing_writes.py",
         "tests/core/test_properties.py",
