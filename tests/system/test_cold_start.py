@@ -94,7 +94,16 @@ async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(t
         await wait_for_recovery(fleet, old_cluster_id, before, lease_s)
         fleet.processes.send_signal(paused, signal.SIGCONT)
         await until(lambda: len(fleet.router.owners()) == SHARDS, within_s=SLACK_S)
-        await asyncio.sleep(1.0)  # let the executors record their last starts and stops
+
+        def has_all_new_epochs():
+            """A poll that the recovery has refused is repeated only after about a second."""
+            latest = {
+                key: tenures[-1].epoch_last for key, tenures in fleet.tenures_by_key().items()
+            }
+            return all(latest[key] == owner.epoch for key, owner in fleet.router.owners().items())
+
+        await until(has_all_new_epochs, within_s=SLACK_S)
+        await asyncio.sleep(1.0)  # let the resumed executor record its stops
         assert_exclusive_ownership(fleet.tenures())
         tenures_by_key = fleet.tenures_by_key()
         for key, name in unmoved.items():
