@@ -9,6 +9,7 @@ from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 INTERVAL_S = 0.3
+# aiogram requires these fields in the response to Telegram's `getMe`.
 BOT_FLAGS = (
     "can_join_groups",
     "can_read_all_group_messages",

@@ -96,12 +96,13 @@ async def test_valid_leases_continue_and_a_paused_executors_lease_is_respected(t
         await until(lambda: len(fleet.router.owners()) == SHARDS, within_s=SLACK_S)
 
         def has_all_new_epochs():
-            """A poll that the recovery has refused is repeated only after about a second."""
+            """Whether the executors have recorded each shard's epoch from the routing table."""
             latest = {
                 key: tenures[-1].epoch_last for key, tenures in fleet.tenures_by_key().items()
             }
             return all(latest[key] == owner.epoch for key, owner in fleet.router.owners().items())
 
+        # An executor can get its assignments over a second after the router has its table.
         await until(has_all_new_epochs, within_s=SLACK_S)
         await asyncio.sleep(1.0)  # let the resumed executor record its stops
         assert_exclusive_ownership(fleet.tenures())

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
+from tests.docs.pages import ROOT
+
 HERE = Path(__file__).parent
-ROOT = HERE.parents[2]
 
 # By description, a line of user code that mypy must reject.
 WRONG_LINES = {
