@@ -84,6 +84,7 @@ class ConnectionSlot(ConnectionEvents):
         self._owner: Final = owner
         self._protocol: ConnectionProtocol | None = None
         self._handshake: asyncio.Task[Any] | None = None
+        self._has_tls = False
         self._queue_timer = asyncio.get_running_loop().call_later(timeout_s, self._on_queue_timeout)
 
     def begin(
@@ -94,6 +95,7 @@ class ConnectionSlot(ConnectionEvents):
         """Perform the TLS handshake, if any, and start serving."""
         self._queue_timer.cancel()
         self._protocol = protocol = make_protocol(self)
+        self._has_tls = tls is not None
         limits: dict[str, Any] = {}
         if tls is not None:
             limits = {
@@ -115,12 +117,15 @@ class ConnectionSlot(ConnectionEvents):
     def abort(self) -> None:
         """Close the connection, whatever stage it is in."""
         self._queue_timer.cancel()
-        if self._handshake is not None and self._handshake.cancel():
-            return
-        if self._protocol is not None:
-            self._protocol.abort()
-        else:
+        protocol, handshake = self._protocol, self._handshake
+        if protocol is None:
             send_and_close(self._connection)
+        elif handshake is None:
+            protocol.abort()
+        elif not (self._has_tls and handshake.cancel()):
+            # Without TLS, the task ends at once. If it were cancelled, uvloop would close the
+            # transport without marking it as closing, and aiohttp would fail to write to it.
+            handshake.add_done_callback(lambda _: protocol.abort())
 
     def on_request(self) -> None:
         """Report a complete request header."""

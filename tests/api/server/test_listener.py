@@ -194,3 +194,25 @@ async def receive_or_empty_on_reset(client: socket.socket) -> bytes:
         return await asyncio.get_running_loop().sock_recv(client, 1000)
     except ConnectionResetError:
         return b""
+
+
+@pytest.mark.parametrize("turns", range(6))
+@pytest.mark.parametrize("connections", [CLIENT_COUNT, 8], ids=["with room", "full"])
+def test_a_stop_while_clients_connect_closes_them_without_an_error(turns, connections, caplog):
+    async def stop_after_some_turns(clients):
+        async with run_listener(LimitSettings(connections=connections)) as port:
+            for client in clients:
+                client.connect(("127.0.0.1", port))
+                client.sendall(b"GET / HTTP/1.1\r\nHost: x\r\n\r\n")
+            for _ in range(turns):
+                await asyncio.sleep(0)
+
+    with contextlib.ExitStack() as stack:
+        clients = [stack.enter_context(socket.socket()) for _ in range(ACCEPTS_PER_TURN + 8)]
+        uvloop.run(stop_after_some_turns(clients))
+        for client in clients:
+            client.settimeout(PATIENCE_S)
+            with contextlib.suppress(ConnectionResetError):
+                while client.recv(1000):
+                    pass
+    assert [record.message for record in caplog.records if record.exc_info] == []
