@@ -28,6 +28,7 @@ from coordinator.leader.service import LeaderService
 from coordinator.metrics.collector import NodeMetrics
 from coordinator.runtime.clock import Clock, SystemClock
 from coordinator.store.store import ReplicatedStore
+from shard_coordinator._support.tasks import shielded
 
 APP_CONTEXT: Final = web.AppKey("app_context", AppContext)
 ROUTE_INDEX: Final = web.AppKey("route_index", RouteIndex)
@@ -107,7 +108,7 @@ class _LazyDocument:
         if self._building is None:
             self._building = asyncio.get_running_loop().run_in_executor(None, _document)
         try:
-            return await asyncio.shield(self._building)
+            return await shielded(self._building)
         except Exception:  # it reads source files, for which descriptors may be lacking now
             self._building = None
             raise

@@ -40,6 +40,7 @@ from coordinator.process import StartOptions, run
 from shard_coordinator._support.parsing.values import (
     normalize_choice,
 )
+from shard_coordinator._support.tasks import shielded
 
 POLICY: Final = Policy(initial_hold_s=0.0, mass_failure_hold_s=0.0)
 """On one machine, executors that stop responding together are not behind a network fault."""
@@ -88,7 +89,7 @@ class OnDemandNamespaces:
             if isinstance(outcome, Refused) and name not in self._store.state.namespaces:
                 raise refused(outcome)
         if name in self._closing:
-            await asyncio.shield(self._closing[name])
+            await shielded(self._closing[name])
 
     def _close_new_windows(self) -> None:
         state = self._store.state

@@ -52,6 +52,7 @@ from coordinator.consensus.raft.transfer import LeadershipTransfer
 from coordinator.consensus.transport.pool import LinkPool, NodeCallbacks
 from coordinator.consensus.transport.streams import Multiplexer
 from coordinator.runtime.expiry import Expiry
+from shard_coordinator._support.tasks import shielded
 
 # Patches see a message in this order. The first ones check whether this node may act at all, the
 # next ones whether the sender's message counts, and the last ones its content.
@@ -441,7 +442,7 @@ class ConsensusNode:
         future: asyncio.Future[bool] = asyncio.get_running_loop().create_future()
         if self.when_current(future.set_result) is None:
             return None
-        return await asyncio.shield(future)
+        return await shielded(future)
 
     @property
     def leader_streams(self) -> Multiplexer | None:

@@ -6,6 +6,7 @@ from typing import Final
 
 from coordinator.core.commands import DeclareShards, Refused
 from coordinator.store.store import ReplicatedStore
+from shard_coordinator._support.tasks import retrieve_error, shielded
 
 KEYS_MAX: Final = 128
 """Keys per command, which takes under a millisecond to apply."""
@@ -28,7 +29,7 @@ class Declarations:
         tasks = [self._tasks.get((namespace, key)) or self._join(namespace, key) for key in keys]
         refusals: Refusals = {}
         for task in dict.fromkeys(tasks):
-            refusals |= await asyncio.shield(task)
+            refusals |= await shielded(task)
         return {key: refusals[key] for key in keys if key in refusals}
 
     def _join(self, namespace: str, key: str) -> asyncio.Task[Refusals]:
@@ -36,8 +37,7 @@ class Declarations:
         if group is None or len(group[0]) >= KEYS_MAX:
             keys: list[str] = []
             task = asyncio.get_running_loop().create_task(self._run(namespace, keys))
-            # Retrieve the exception, since every caller may be gone.
-            task.add_done_callback(lambda done: done.cancelled() or done.exception())
+            task.add_done_callback(retrieve_error)  # its callers may leave before they wait for it
             group = self._open[namespace] = keys, task
         group[0].append(key)
         self._tasks[namespace, key] = group[1]

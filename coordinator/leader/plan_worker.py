@@ -18,6 +18,7 @@ from coordinator.core.queries.status import BalanceStatus, gather_balance_status
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.runtime.clock import Clock
+from shard_coordinator._support.tasks import shielded
 
 WORK_MAX: Final = 1_000_000
 """Limit on shards times scenarios per calculation: about 10 s on a busy node."""
@@ -101,7 +102,7 @@ class PlanWorker:
             }
             cached = _CachedStatus(version, now, len(namespace.shards), result)
             self._cache[namespace.info.name] = cached
-        status = await asyncio.shield(cached.result)
+        status = await shielded(cached.result)
         # Decide again, so that an operator action made in the meantime shows.
         choice = decide(namespace, soft, now, at_ms, status.facts)
         return replace(status, skipped=choice.why_not(soft.balancer.mode))
@@ -115,7 +116,7 @@ class PlanWorker:
             raise BusyError
         running = asyncio.get_running_loop().run_in_executor(None, _run_with_fast_switching, work)
         self._running = running
-        return await asyncio.shield(running)
+        return await shielded(running)
 
 
 def _run_with_fast_switching[T](work: Callable[[], T]) -> T:

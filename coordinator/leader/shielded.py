@@ -5,11 +5,12 @@ from collections.abc import Coroutine
 from typing import Any
 
 from coordinator.core.commands import Outcome
+from shard_coordinator._support.tasks import shielded
 
 
 async def run_shielded(work: Coroutine[Any, Any, Outcome]) -> Outcome:
-    """Run `work` to completion even if the caller is cancelled."""
-    task = asyncio.get_running_loop().create_task(work)
-    # Retrieve the exception, since the caller may be gone. The controller retries if needed.
-    task.add_done_callback(lambda done: None if done.cancelled() else done.exception())
-    return await asyncio.shield(task)
+    """Run `work` to completion even if the caller is cancelled.
+
+    An error is then dropped, and the controller retries if needed.
+    """
+    return await shielded(asyncio.create_task(work))

@@ -5,6 +5,7 @@ on success, or the refusal. The tests use the store of one real node.
 """
 
 import asyncio
+import gc
 
 import pytest
 
@@ -109,3 +110,25 @@ async def test_a_failed_declaration_can_be_repeated(store, monkeypatch):
             await declarations.declare("jobs", ["a"])
     assert await declarations.declare("jobs", ["a"]) == {}
     assert "a" in store.state.namespaces["jobs"].shards
+
+
+@pytest.mark.parametrize("keys", [1, KEYS_MAX + 1])
+async def test_a_commit_that_fails_after_its_caller_has_left_logs_nothing(store, monkeypatch, keys):
+    logged, is_quorum_lost = [], asyncio.Event()
+    asyncio.get_running_loop().set_exception_handler(lambda _, context: logged.append(context))
+
+    async def fail(_command):
+        await is_quorum_lost.wait()
+        raise NotLeader(None)
+
+    monkeypatch.setattr(store, "execute", fail)
+    caller = asyncio.create_task(Declarations(store).declare("jobs", list(map(str, range(keys)))))
+    await asyncio.sleep(0)
+    caller.cancel()
+    await asyncio.wait([caller])
+    is_quorum_lost.set()
+    for _ in range(5):
+        await asyncio.sleep(0)
+    del caller
+    gc.collect()
+    assert logged == []

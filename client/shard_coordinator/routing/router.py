@@ -16,7 +16,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.tasks import is_cancelling, shielded
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.network import calls
 from shard_coordinator.network.connection import NOT_MODIFIED, Access, Connection, decoded_answer
@@ -304,7 +304,7 @@ class Router:
         Callers share refreshes as in `misdirected`. After a failure, the table stays as it is.
         """
         self._wants_snapshot = self._wants_other_node = True
-        return asyncio.shield(self._start_refresh())
+        return shielded(self._start_refresh())
 
     async def _find_departed(
         self, executor: str, matches: Callable[[str], bool], timeout_s: float
@@ -464,7 +464,7 @@ class Router:
             await self._needs_saving.wait()
             # A thread cannot be cancelled, so `__aexit__` waits for this write.
             self._writing = asyncio.create_task(self._write(path))
-            await asyncio.shield(self._writing)
+            await shielded(self._writing)
             await asyncio.sleep(SAVE_EVERY_S)
 
     async def _write(self, path: str | os.PathLike[str]) -> None:

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self
 from shard_coordinator._support import clock
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.tasks import shielded
 from shard_coordinator.admin.operator import Operator
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.jobs.scheduler import schedulers_of
@@ -108,7 +109,7 @@ class LocalCluster:
             clock.override_clock(self._time.now)
             self._startup = asyncio.create_task(self._start())
         if asyncio.current_task() is not self._startup:
-            await asyncio.shield(self._startup)
+            await shielded(self._startup)
 
     def abandon(self) -> None:
         """Restore real time and disconnect all clients. Works after the event loop has closed."""

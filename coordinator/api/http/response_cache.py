@@ -5,6 +5,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from typing import Final
 
 from coordinator.runtime.clock import Clock
+from shard_coordinator._support.tasks import shielded
 
 TTL_FACTOR: Final = 10.0
 """An entry lives this many times its build time, so rebuilding takes at most a tenth of the CPU."""
@@ -33,7 +34,7 @@ class ResponseCache:
             self._building[key] = task
             task.add_done_callback(lambda _: self._building.pop(key, None))
         # One client's disconnect must not cancel the shared build.
-        return await asyncio.shield(task)
+        return await shielded(task)
 
     async def _build(self, key: Hashable, build: Callable[[], Awaitable[bytes]]) -> bytes:
         started_at = self._clock.monotonic()

@@ -22,6 +22,7 @@ from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.routing import DeltaSlices, RoutingRows, changes_after, snapshot_slices
 from coordinator.core.state_machine import NAMESPACES_MAX
+from shard_coordinator._support.tasks import shielded
 
 COMPRESS_FROM_BYTES: Final = 1024
 """Only bodies above this size are compressed. For smaller ones it saves less than a packet."""
@@ -109,7 +110,7 @@ class RoutingCache:
         if isinstance(table, EncodedTable):
             return table
         # One client's disconnect must not cancel the shared work.
-        return await asyncio.shield(table or self._join_build(namespace, cluster_id, variant))
+        return await shielded(table or self._join_build(namespace, cluster_id, variant))
 
     def get_nowait(
         self, namespace: NamespaceState, cluster_id: str, variant: RoutingCacheKey

@@ -7,6 +7,7 @@ from typing import Final
 from coordinator.consensus.base.interface import NotLeader, TransferFailed
 from coordinator.consensus.raft.followers import Followers
 from coordinator.consensus.raft.member import RaftMember
+from shard_coordinator._support.tasks import shielded
 
 TRANSFER_TIMEOUT_S: Final = 2.0
 """Time limit for a transfer. It is generous: a transfer needs only one round trip and an immediate
@@ -46,7 +47,7 @@ class LeadershipTransfer:
     async def wait(self) -> None:
         """Wait until no transfer is in progress."""
         while self._active is not None and not self._active.done():
-            await asyncio.shield(self._active)
+            await shielded(self._active)
 
     def plan(self, requested: str | None) -> str:
         """Return the node that `run` would choose. Raises NotLeader or TransferFailed."""

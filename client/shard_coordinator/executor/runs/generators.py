@@ -10,6 +10,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
+from shard_coordinator._support.tasks import shielded
 from shard_coordinator._support.user_code.pacing import paced
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
@@ -67,7 +68,7 @@ class GeneratorRun(Run):
         """Run the code after the `yield`."""
         self._may_stop.set()
         try:
-            await asyncio.shield(self._task)
+            await shielded(self._task)
         except asyncio.CancelledError:
             self._task.cancel()
             raise

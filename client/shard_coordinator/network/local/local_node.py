@@ -27,6 +27,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.secret_values import HiddenFrames, hidden_environment
+from shard_coordinator._support.tasks import shielded
 from shard_coordinator._support.user_code.child_processes import kits_own_child
 from shard_coordinator.network.endpoints import LOCAL
 from shard_coordinator.network.local import local_folder
@@ -224,7 +225,7 @@ class LocalTransport:
                 if self._mark is not None:  # it may have been a file that was deleted
                     self._mark = mark_client(self._folder)
                 parent = _spawn(self._choice, lock.descriptor, log)
-        await asyncio.shield(asyncio.get_running_loop().run_in_executor(None, parent.wait))
+        await shielded(asyncio.get_running_loop().run_in_executor(None, parent.wait))
 
 
 def _has_server() -> bool:
