@@ -17,6 +17,8 @@ from coordinator.api.schemas.data_plane import (
     AssignmentsResponse,
     CursorResponse,
     HeartbeatResponse,
+    OwnersRequest,
+    OwnersResponse,
     RoutingResponse,
 )
 from coordinator.core.model.reports import (
@@ -120,6 +122,8 @@ def test_json_examples_match_their_schemas():
         HeartbeatRequest,
         AssignmentsResponse,
         AcksRequest,
+        OwnersRequest,
+        OwnersResponse,
         RoutingResponse,
         AssignmentsResponse,
         HeartbeatRequest,

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Any, Final, Literal
 
 from aiohttp import web
+from msgspec import UNSET
 
 from coordinator.api.auth.permissions import Permission
 from coordinator.api.dispatch.context import AppContext, BaseContext, RequestContext
@@ -18,12 +19,13 @@ from coordinator.api.http.query import boolean, parse_seconds
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
 from coordinator.api.schemas.data_plane import (
     DepartedResponse,
+    MissingOwner,
     NextOwner,
     OwnerResponse,
     OwnersRequest,
     OwnersResponse,
 )
-from coordinator.core.commands import Reason
+from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.shard import Fate, Shard, ShardState, key_error
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
@@ -109,37 +111,67 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
         refusals = await app.leader.lookups.wait_for_owners(
             name, [key], create=create, timeout_s=OWNER_WAIT_S
         )
-    if (outcome := refusals.get(key)) is not None:
-        if outcome.reason is Reason.QUOTA_EXCEEDED and app.leader.lookups.expects_room(name):
-            detail = f"{outcome.detail}; retry, because other shards end"
-            raise ApiError("quota_exceeded", detail, retry_after_s=ROOM_RETRY_S)
-        raise refused(outcome)
     namespace = ctx.ready_namespace()
+    found = _owner_after_wait(app, namespace, key, refusals.get(key), create=create)
+    return ctx.respond_read(found, namespace)
+
+
+def _owner_after_wait(
+    app: AppContext, namespace: NamespaceState, key: str, refusal: Refused | None, *, create: bool
+) -> OwnerResponse:
+    """Return the shard's owner, or raise the reason why it has none."""
+    if refusal is not None:
+        is_full = refusal.reason is Reason.QUOTA_EXCEEDED
+        if is_full and app.leader.lookups.expects_room(namespace.info.name):
+            detail = f"{refusal.detail}; retry, because other shards end"
+            raise ApiError("quota_exceeded", detail, retry_after_s=ROOM_RETRY_S)
+        raise refused(refusal)
     shard = namespace.shards.get(key)
     if shard is None or shard.fate is Fate.RETIRED:
         reason = "shard_unassigned" if create else "shard_not_found"
         raise ApiError(reason, f"shard {key!r} is being retired")
     _check_not_parked(shard)
-    return ctx.respond_read(_owner_response(app, namespace, shard), namespace)
+    return _owner_response(app, namespace, shard)
 
 
 async def owners(ctx: RequestContext[OwnersRequest]) -> web.Response:
-    """Look up several shards like `owner`, and omit those for which it would return an error."""
-    app, namespace, keys = ctx.app, ctx.ready_namespace(), dict.fromkeys(ctx.body.keys)
-    for key in keys:
-        if error := key_error(key):
-            raise invalid("keys", f"the key {key[:64]!r} {error}")
+    """Look up several shards like `owner`, and list the error that it would return for each."""
+    app, namespace = ctx.app, ctx.ready_namespace()
+    keys: list[str] = []
+    missing: list[MissingOwner] = []
+    for key in dict.fromkeys(ctx.body.keys):
+        if not (fault := key_error(key)):
+            keys.append(key)
+            continue
+        error = invalid("keys", f"the key {key[:64]!r} {fault}")
+        if not ctx.body.skip_invalid:
+            raise error
+        missing.append(_missing_owner(key, error))
     create = namespace.info.kind is NamespaceKind.OPEN and ctx.caller.may(Permission.CREATE)
     if create:
         app.access.check_shard_creation(ctx.request)
     with app.polls.slot():
-        await app.leader.lookups.wait_for_owners(
+        refusals = await app.leader.lookups.wait_for_owners(
             namespace.info.name, keys, create=create, timeout_s=OWNERS_WAIT_S
         )
     namespace = ctx.ready_namespace()
-    shards = filter(is_routable, filter(None, map(namespace.shards.get, keys)))
-    found = [_owner_response(app, namespace, shard) for shard in shards]
-    return ctx.respond_read(OwnersResponse(owners=found), namespace)
+    found: list[OwnerResponse] = []
+    for key in keys:
+        try:
+            found.append(_owner_after_wait(app, namespace, key, refusals.get(key), create=create))
+        except ApiError as error:
+            missing.append(_missing_owner(key, error))
+    return ctx.respond_read(OwnersResponse(owners=found, missing=missing), namespace)
+
+
+def _missing_owner(key: str, error: ApiError) -> MissingOwner:
+    return MissingOwner(
+        key=key,
+        status=error.kind.status,
+        reason=error.reason,
+        detail=error.detail,
+        retry_after_s=UNSET if error.retry_after_s is None else error.retry_after_s,
+    )
 
 
 def _check_not_parked(shard: Shard) -> None:

@@ -212,14 +212,26 @@ class OwnerResponse(Struct, frozen=True, kw_only=True):
 class OwnersRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Several shards to look up."""
 
-    keys: Annotated[list[ShardKey], Meta(max_length=128)] = []  #: Shard keys.
+    keys: Annotated[list[str], Meta(max_length=128)] = []  #: Shard keys.
+    skip_invalid: bool = False
+    """List an invalid key in `missing`. Otherwise it fails the request, and nothing is created."""
+
+
+class MissingOwner(Struct, frozen=True, kw_only=True):
+    """The error that a lookup of one shard would return."""
+
+    key: str  #: Shard key.
+    status: int  #: HTTP status code.
+    reason: str  #: Stable, machine-readable error code.
+    detail: str  #: Why the shard has no owner. The wording can change.
+    retry_after_s: float | UnsetType = UNSET  #: Seconds to wait, if a retry can succeed.
 
 
 class OwnersResponse(Struct, frozen=True, kw_only=True):
-    """The owners of several shards."""
+    """The owners of several shards. Each key is in one of the two lists."""
 
-    owners: list[OwnerResponse]
-    """Omits shards that got no owner within 0.1 s. A lookup of one of them gives the reason."""
+    owners: list[OwnerResponse]  #: The shards that have an owner, or got one within 0.1 s.
+    missing: list[MissingOwner]  #: The other shards, each with the reason.
 
 
 class RoutedExecutor(Struct, frozen=True, kw_only=True):

@@ -31,6 +31,43 @@ async def test_a_lookup_creates_the_shard_of_an_open_namespace_once(api: ApiClie
     assert (await api.get(f"{ns_path}/shards")).body["total"] == 1
 
 
+async def test_a_batch_lookup_gives_each_missing_key_the_error_of_a_single_lookup(api: ApiClient):
+    ns_path = await api.create_namespace(max_shards=2)
+    await api.join(ns_path, "e1")
+    for key in ("owned", "parked"):
+        await api.look_up_owner(ns_path, key)
+    assert (await api.post(f"{ns_path}/shards/parked/drain", {"reason": "test"})).status < 300
+    body = (await api.post(f"{ns_path}/owners", {"keys": ["parked", "owned", "extra"]})).body
+    assert [owner["key"] for owner in body["owners"]] == ["owned"]
+    assert [one["reason"] for one in body["missing"]] == ["shard_parked", "quota_exceeded"]
+    for one in body["missing"]:
+        problem = (await api.get(f"{ns_path}/shards/{one.pop('key')}/owner")).body
+        assert one.items() <= problem.items()
+        assert one.get("retry_after_s") == problem.get("retry_after_s")
+
+
+async def test_a_batch_lookup_tells_a_waiting_shard_from_one_that_does_not_exist(api: ApiClient):
+    ns_path = await api.create_namespace(kind="fixed", shard_count=1)
+    body = (await api.post(f"{ns_path}/owners", {"keys": ["0", "1"]})).body
+    assert [(one["key"], one["reason"], "retry_after_s" in one) for one in body["missing"]] == [
+        ("0", "shard_unassigned", True),
+        ("1", "shard_not_found", False),
+    ]
+
+
+@pytest.mark.parametrize("key", ["", "x" * 257, "ä" * 129, "a\nb"], ids=len)
+async def test_a_batch_lookup_goes_on_past_an_invalid_key_only_on_request(api: ApiClient, key):
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    request = {"keys": [key, "good", key]}
+    assert (await api.post(f"{ns_path}/owners", request)).status == 422
+    assert (await api.get(f"{ns_path}/shards")).body["total"] == 0
+    await api.look_up_owner(ns_path, "good")
+    body = (await api.post(f"{ns_path}/owners", request | {"skip_invalid": True})).body
+    assert [owner["key"] for owner in body["owners"]] == ["good"]
+    assert [(one["key"], one["reason"]) for one in body["missing"]] == [(key, "invalid")]
+
+
 async def test_lookup_returns_address_host_and_epoch(api: ApiClient):
     ns_path = await api.create_namespace()
     await api.join(ns_path, "e1")
