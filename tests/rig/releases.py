@@ -23,6 +23,7 @@ RELEASE_COMMITS: Final = {
     "0.16.0": "15f58d6560e6ca3409c5810b0f0ae979b4282982",
     "0.17.0": "1674361a63215749acdb8812b856f76176ace230",
     "0.18.0": "174fd58586751f5fcf6aed35449db3506fa227f4",
+    "0.19.0": "5bdf9c0451736e39d833bfff4298757dac1a1d58",
 }
 LAST_RELEASE: Final = [*RELEASE_COMMITS][-1]
 """The only release that must work beside the current code. The data of all must open."""
