@@ -24,6 +24,7 @@ from coordinator.core.commands import (
     Bootstrap,
     Command,
     FinishOverdue,
+    ForgetCleanStops,
     Outcome,
     RaiseMassFailure,
     Reason,
@@ -272,6 +273,20 @@ class LeaderLoop:
             result = "started" if isinstance(outcome, Applied) else outcome.detail
             log.error("journals_outdated evidence=%s recovery=%s", evidence, result)
 
+    async def _forget_clean_stops(self) -> None:
+        """Drop the confirmed stops after a restart of all nodes, before assignments resume.
+
+        If the journals are old copies, the shards may have run since, and nothing need show that.
+        """
+        if not self.restart.holds_any(now := self._clock.monotonic()):
+            return
+        for name, ends_at in self.restart.hold_ends.items():
+            namespace = self._store.state.namespaces.get(name)
+            if now < ends_at and namespace is not None and namespace.clean_stops.epochs:
+                command = ForgetCleanStops(namespace=name)
+                with contextlib.suppress(OutcomeUnknown, Overloaded):  # the next step tries again
+                    _log_decision(command, await self._store.execute(command))
+
     async def _reissue_ignored_assignments(self) -> None:
         """Commit new epochs for the assignments that the restart guard saw not starting."""
         commands = plan_ignored_assignments(self.restart, self._clock.wall_ms())
@@ -299,6 +314,7 @@ class LeaderLoop:
                 await self._raise_format()
                 await self._complete_policies(configured)
                 await self._recover_from_old_journals()
+                await self._forget_clean_stops()
                 await self._reissue_ignored_assignments()
                 await self._yield_to_heartbeats()
                 await self._recover_from_stall(controller)

@@ -25,7 +25,12 @@ from coordinator.core.model.drained import (
     FailureMark,
 )
 from coordinator.core.model.events import Event
-from coordinator.core.model.formats import BASE_FORMAT, FIRST_FORMAT, UNSAVED_FORMAT
+from coordinator.core.model.formats import (
+    BASE_FORMAT,
+    CLEAN_STOPS_FORMAT,
+    FIRST_FORMAT,
+    UNSAVED_FORMAT,
+)
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecords
 from coordinator.core.model.load_checkpoint import LoadCheckpoint, SavedLoads
 from coordinator.core.model.ownership_history import OwnershipRecord
@@ -109,6 +114,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "MarkFailures": commands.MarkFailures,
     "MarkBackoffs": commands.MarkBackoffs,
     "MarkUnsaved": commands.MarkUnsaved,
+    "ForgetCleanStops": commands.ForgetCleanStops,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -234,7 +240,8 @@ FORMATS: Final = Formats(
     | dict.fromkeys(_FORMAT_2, 2)
     | dict.fromkeys(_FORMAT_3, 3)
     | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT}
-    | {commands.MarkBackoffs: FAILED_PARTS_FORMAT, commands.MarkUnsaved: UNSAVED_FORMAT},
+    | {commands.MarkBackoffs: FAILED_PARTS_FORMAT, commands.MarkUnsaved: UNSAVED_FORMAT}
+    | {commands.ForgetCleanStops: CLEAN_STOPS_FORMAT},
     added_fields.newest_format(Command),
     BASE_FORMAT,
 )
@@ -331,6 +338,7 @@ _PARTS: Final[dict[str, Any]] = {
     "jobs": list[tuple[str, JobRecords]],
     "drained": list[tuple[str, DrainedShard]],
     "failure_marks": list[tuple[str, FailureMark]],
+    "clean_stops": list[tuple[str, int]],
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -347,6 +355,7 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "jobs": lambda namespace, rows: namespace.jobs.update(rows),
     "drained": lambda namespace, rows: namespace.drained.update(rows),
     "failure_marks": lambda namespace, rows: namespace.failure_marks.update(rows),
+    "clean_stops": NamespaceState.load_clean_stops,
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -417,6 +426,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("jobs", iter(namespace.jobs.items()))
         yield from _lazy_parts("drained", _drain_rows(namespace.drained))
         yield from _lazy_parts("failure_marks", _drain_rows(namespace.failure_marks))
+        yield from _lazy_parts("clean_stops", iter(namespace.clean_stops.items()))
 
 
 def _drain_rows(records: Mapping[str, DrainedShard | FailureMark]) -> Iterator[tuple[str, Any]]:

@@ -190,7 +190,7 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
             )
         case "keys" | "pins" | "reset" | "recovered":
             return tuple(pick(KEYS) for _ in range(pick((0, 1, 2, 4))))
-        case "claims" | "released" | "prepared" | "failed":
+        case "claims" | "released" | "prepared" | "failed" | "clean_stops":
             return tuple(Claim(pick(KEYS), pick(_EPOCHS)) for _ in range(pick((0, 1, 1, 3))))
         case "placements":
             return tuple(Placement(pick(KEYS), pick(EXECUTORS)) for _ in range(pick((0, 5, 5))))

@@ -178,10 +178,11 @@ def acknowledge(
     released: Iterable[tuple[str, int]] = (),
     prepared: Iterable[tuple[str, int]] = (),
     failed: Iterable[tuple[str, int]] = (),
+    clean_stops: Iterable[tuple[str, int]] = (),
 ) -> commands.Acknowledge:
     """Reports the shards that an executor stopped, warmed up for a handoff or failed to start.
 
-    Each item of `released`, `prepared` and `failed` is a shard key and its epoch.
+    Each item of the lists is a shard key and its epoch.
     """
     return commands.Acknowledge(
         namespace=NS,
@@ -190,6 +191,7 @@ def acknowledge(
         released=_to_claims(released),
         prepared=_to_claims(prepared),
         failed=_to_claims(failed),
+        clean_stops=_to_claims(clean_stops),
         at_ms=AT_MS,
     )
 

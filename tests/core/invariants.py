@@ -51,6 +51,11 @@ def namespace_violations(namespace: NamespaceState) -> list[str]:
     info = namespace.info
     if info.window is not None and namespace.reservations:
         errors.append("shards are reserved during a claim window")
+    errors.extend(
+        f"shard {key!r} has a clean stop under the impossible epoch {epoch}"
+        for key, epoch in namespace.clean_stops.epochs.items()
+        if key not in namespace.shards or epoch > namespace.shards[key].epoch
+    )
     if info.lease_bound_s < info.policy.lease_ttl_s:
         errors.append(
             f"leases of {info.policy.lease_ttl_s} s beyond the bound {info.lease_bound_s}"

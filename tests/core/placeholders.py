@@ -53,6 +53,7 @@ def resolve_placeholders(entry: commands.Entry, state: ClusterState) -> commands
                 released=_resolve_claims(state, entry.released),
                 prepared=_resolve_claims(state, entry.prepared),
                 failed=_resolve_claims(state, entry.failed),
+                clean_stops=_resolve_claims(state, entry.clean_stops),
             )
         case _:
             return entry

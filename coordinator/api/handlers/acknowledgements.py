@@ -8,6 +8,7 @@ from msgspec import UNSET
 
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.handlers.executor_access import check_host_scope
+from coordinator.api.handlers.heartbeat_response import accepts_clean_stops
 from coordinator.api.http.problems import refused
 from coordinator.api.http.query import check_keys
 from coordinator.api.schemas.data_plane import (
@@ -37,15 +38,22 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     check_keys("idle", [claim.key for claim in body.idle])
     check_keys("finished", [claim.key for claim in body.finished])
     check_keys("failed_stops", [stop.key for stop in body.failed_stops])
+    check_keys("clean_stops", [claim.key for claim in body.clean_stops])
     reports, name = ctx.app.leader.shard_reports, ctx.namespace_name
     for failures in (body.failed, body.failed_stops):
         reports.record_fences(name, ((f.key, f.fence_epoch, f.error) for f in failures))
     # First, so that whoever sees a release also sees its failure.
     are_recorded = await _record_failed_stops(ctx)
     ends_shards = bool(body.idle or body.finished)
-    if body.released or body.prepared or body.failed or not (ends_shards or body.failed_stops):
+    steps = (body.released, body.prepared, body.failed, body.clean_stops)
+    if any(steps) or not (ends_shards or body.failed_stops):
+        # A confirmation has no effect after its release, so all are committed by the first one.
+        clean_stops = _clean_stops(ctx)
+        *earlier, last = [clean_stops[batch] for batch in _batches(clean_stops)]
+        for claims in earlier:
+            await _acknowledge(ctx, slice(0), claims)
         for batch in _batches(body.released, body.prepared, body.failed):
-            await _acknowledge(ctx, batch)
+            await _acknowledge(ctx, batch, [] if batch.start else last)
     kept: list[str] = []
     for batch in _batches(body.finished, body.idle):
         kept += await _end_shards(ctx, body.finished[batch], is_idle=False)
@@ -75,7 +83,17 @@ def _batches(*lists: Collection[object]) -> Iterator[slice]:
         yield slice(start, start + ACKS_PER_ENTRY)
 
 
-async def _acknowledge(ctx: RequestContext[AcksRequest], batch: slice) -> None:
+def _clean_stops(ctx: RequestContext[AcksRequest]) -> list[Claim]:
+    """Return the confirmations that can be stored, and that the request does not contradict."""
+    if not ctx.body.clean_stops or not accepts_clean_stops(ctx.app):
+        return []
+    failed = {one.key for one in ctx.body.failed} | {one.key for one in ctx.body.failed_stops}
+    return [Claim(one.key, one.epoch) for one in ctx.body.clean_stops if one.key not in failed]
+
+
+async def _acknowledge(
+    ctx: RequestContext[AcksRequest], batch: slice, clean_stops: list[Claim]
+) -> None:
     body, name = ctx.body, ctx.namespace_name
     if failed := body.failed[batch]:
         errors = ((f.key, f.epoch, f.error) for f in failed)
@@ -90,6 +108,7 @@ async def _acknowledge(ctx: RequestContext[AcksRequest], batch: slice) -> None:
         prepared=tuple(Claim(claim.key, claim.epoch) for claim in body.prepared[batch]),
         failed=tuple(Claim(claim.key, claim.epoch) for claim in failed),
         at_ms=ctx.app.clock.wall_ms(),
+        clean_stops=tuple(clean_stops),
     )
     outcome = await ctx.app.store.execute(command)
     if isinstance(outcome, Refused):

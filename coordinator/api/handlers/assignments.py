@@ -79,13 +79,21 @@ def _changed_keys(
 def _assignment_records(
     namespace: NamespaceState, executor: str, incarnation: str, keys: Collection[str] | None
 ) -> Iterator[AssignmentRecord]:
-    """Return the assignments for reading in slices. Later commits do not affect the result."""
+    """Return the assignments for reading in slices. Later commits add or move none."""
     rows = namespace.iter_assignments(executor, incarnation, keys)
     causes = {s.key: cause for s in namespace.outgoing(executor) if (cause := release_cause(s))}
-    if not causes:
+    if not (causes or namespace.clean_stops.epochs):
         return starmap(AssignmentRecord, rows)
+    follows_clean_stop = namespace.clean_stops.precedes
     return (
-        AssignmentRecord(key, epoch, state, causes.get(key, UNSET)) for key, epoch, state in rows
+        AssignmentRecord(
+            key,
+            epoch,
+            state,
+            causes.get(key, UNSET),
+            (state == "run" and follows_clean_stop(key, epoch)) or UNSET,
+        )
+        for key, epoch, state in rows
     )
 
 

@@ -6,10 +6,12 @@ from typing import Final
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from coordinator.api.dispatch.context import AppContext
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
 from coordinator.core.controller.failures.readiness import backoff_cause, count_regressions
 from coordinator.core.controller.moves.idle_places import needs_room
 from coordinator.core.controller.ownership.key_lists import listed_elsewhere
+from coordinator.core.model.formats import CLEAN_STOPS_FORMAT
 from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
@@ -36,8 +38,13 @@ _FEATURES: Final = HeartbeatResponse(
 """The heartbeat fields that this release accepts. Each response replaces the other values."""
 
 
+def accepts_clean_stops(app: AppContext) -> bool:
+    """Whether every node can store confirmed stops. An older leader would reject the request."""
+    return app.store.consensus.format_for_all >= CLEAN_STOPS_FORMAT
+
+
 def heartbeat_response(
-    cluster_id: str, heartbeat: Heartbeat, result: HeartbeatResult
+    app: AppContext, heartbeat: Heartbeat, result: HeartbeatResult
 ) -> HeartbeatResponse:
     """Build the response. Call it before the next `await`, which may change the result's state."""
     state, soft = result.state, result.soft
@@ -47,8 +54,9 @@ def heartbeat_response(
         lease_ttl_s=policy.lease_ttl_s,
         heartbeat_interval_s=policy.heartbeat_interval_s,
         status=state.status_of(state.executors[name]),
-        cursor=f"{cluster_id}:{state.revision}",
+        cursor=f"{app.cluster_id}:{state.revision}",
         term=result.term,
+        accepts_clean_stops=accepts_clean_stops(app),
         on_lease_loss=policy.on_lease_loss,
         not_renewed=result.not_renewed,
         wants_cpu_loads=soft.reports.wants_cpu_loads(name) or UNSET,

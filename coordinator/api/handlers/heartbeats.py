@@ -89,7 +89,7 @@ def _renew(ctx: BaseContext, body: HeartbeatRequest, confirmed: ConfirmedTerm) -
     result = app.leader.heartbeats.try_heartbeat(name, report, confirmed)
     if result is None:
         return Defer(partial(_commit_heartbeat, report, confirmed))
-    return Reply(heartbeat_response(app.cluster_id, report, result))
+    return Reply(heartbeat_response(app, report, result))
 
 
 class _UndecodedShards(HeartbeatRequest, frozen=True, kw_only=True):
@@ -112,7 +112,7 @@ def _renew_without_list(
     report = authorized_heartbeat(ctx, replace(body, shards=None))
     report.is_list_unread = True
     result = ctx.app.leader.heartbeats.try_heartbeat(ctx.namespace_name, report, confirmed)
-    return None if result is None else heartbeat_response(ctx.app.cluster_id, report, result)
+    return None if result is None else heartbeat_response(ctx.app, report, result)
 
 
 async def _commit_heartbeat(
@@ -122,7 +122,7 @@ async def _commit_heartbeat(
     result = await ctx.app.leader.heartbeats.heartbeat(ctx.namespace_name, report, confirmed)
     if isinstance(result, Refused):
         raise refused(result)
-    return ctx.respond(heartbeat_response(ctx.app.cluster_id, report, result))
+    return ctx.respond(heartbeat_response(ctx.app, report, result))
 
 
 def batch_delay_s(app: AppContext, path: Mapping[str, str]) -> float | None:

@@ -57,6 +57,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     the idle ones to the `idle` route."""
     accepts_unused: bool = False
     """Acknowledgements may include `only_new`, `idle_timeout_s` and `new_timeout_s`."""
+    accepts_clean_stops: bool = False
+    """Acknowledgements may include `clean_stops`. False until every node has been upgraded."""
     needs_room: bool | UnsetType = UNSET
     """True if another shard waits for a place that this executor could free."""
     has_job_runs: bool | UnsetType = UNSET
@@ -106,6 +108,9 @@ class AssignmentRecord(Struct, frozen=True, gc=False):
     """With `release`. `balance`: the move is optional, so never interrupt work for it. `end`: the
     shard is being parked or deleted, so admit no more work, and wait for running work as in a
     required move. Omitted for a required move."""
+    last_stop_was_clean: bool | UnsetType = UNSET
+    """With `run`: true if the previous owner has confirmed a stop without an error. It holds only
+    for your first start of this epoch. Omitted in any doubt."""
 
 
 class AssignmentsResponse(Struct, frozen=True, kw_only=True):
@@ -156,6 +161,9 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     finished: list[ClaimRecord] = []  #: Running shards to retire, because their work is done.
     failed_stops: Annotated[list[FailedStopRecord], Meta(max_length=1000)] = []
     """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
+    clean_stops: list[ClaimRecord] = []
+    """Shards that ran, and have stopped in time and without an error. This releases nothing, so
+    send it with `released`, or before you deregister. It needs `accepts_clean_stops`."""
     is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
     is_early: bool = False
     """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""

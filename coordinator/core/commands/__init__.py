@@ -52,6 +52,7 @@ from coordinator.core.commands.handoffs import (
     AssignShards,
     FailedStop,
     FinishOverdue,
+    ForgetCleanStops,
     MarkOverdue,
     MoveShard,
     RecordFailedStops,
@@ -122,6 +123,7 @@ __all__ = [
     "FinishDrains",
     "FinishOverdue",
     "ForceNewCluster",
+    "ForgetCleanStops",
     "ForgetStrikes",
     "ImportShards",
     "ImportedShard",
@@ -191,6 +193,7 @@ NamespaceCommand = (
     | FinishOverdue
     | RecordFailedStops
     | Acknowledge
+    | ForgetCleanStops
     | MoveShard
     | DeclareShards
     | RetireShard

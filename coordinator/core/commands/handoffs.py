@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.events import StopFailure
-from coordinator.core.model.formats import since_format
+from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, since_format
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Claim, HandoffStart, Placement
 
@@ -87,6 +87,15 @@ class Acknowledge:
     prepared: tuple[Claim, ...]
     failed: tuple[Claim, ...]
     at_ms: int
+    clean_stops: tuple[Claim, ...] = field(default=(), metadata=since_format(CLEAN_STOPS_FORMAT))
+    """Runs that have stopped without an error, and never start again. This releases nothing."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ForgetCleanStops:
+    """Drop the confirmed stops, because the log may have lost what happened after them."""
+
+    namespace: str
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -21,6 +21,8 @@ STANDBY_FORMAT: Final = 7
 """Lets a restore make a standby, begin drains that have a result, and merge records of jobs."""
 UNSAVED_FORMAT: Final = 8
 """Tells later leaders which executors have overdue changes."""
+CLEAN_STOPS_FORMAT: Final = 9
+"""Records the stops that owners confirm as clean."""
 
 
 def since_format(number: int) -> dict[str, int]:

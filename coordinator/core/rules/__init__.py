@@ -11,6 +11,7 @@ from coordinator.core import commands as c
 from coordinator.core.rules import (
     admin,
     claims,
+    clean_stops,
     drain_results,
     epochs,
     executors,
@@ -41,6 +42,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.ResumeBalancer: admin.resume,
     c.AdoptClaims: claims.adopt,
     c.CloseWindow: claims.close_window,
+    c.ForgetCleanStops: clean_stops.forget,
     c.ReissueEpochs: epochs.reissue,
     c.MarkSilent: executors.mark_silent,
     c.MarkUnsaved: failed_stops.mark_unsaved,

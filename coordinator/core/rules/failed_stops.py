@@ -16,6 +16,8 @@ keys. An exit that runs out of time would otherwise flush the event log."""
 def record(txn: Transaction, command: RecordFailedStops) -> Outcome:
     """Emit the events. The executor may be gone, and the shards may have moved or been deleted."""
     txn.unsaved += [(command.executor, stop.key) for stop in command.stops]
+    confirmed = txn.base.clean_stops.epochs
+    txn.clean_stops |= {s.key: None for s in command.stops if confirmed.get(s.key) == s.epoch}
     singles = [stop for stop in command.stops if stop.error]
     for cause in StopFailure:
         group = [stop for stop in command.stops if stop.cause is cause and not stop.error]

@@ -36,6 +36,7 @@ from coordinator.core.model.shard import (
     StrikeKind,
 )
 from coordinator.core.model.types import Claim, CloseCause
+from coordinator.core.rules import clean_stops
 from coordinator.core.rules.failed_stops import emit_failed_stop
 from coordinator.core.rules.poison import add_strike
 from coordinator.core.state.transaction import Transaction
@@ -250,6 +251,7 @@ def acknowledge(txn: Transaction, command: Acknowledge) -> Outcome:
     if record.predecessor is not None:
         # A waiting successor cannot acknowledge for its predecessor.
         return Applied()
+    clean_stops.confirm(txn, command.executor, command.clean_stops)
     count = 0
     for claim in command.released:
         shard = _in_handoff(txn, claim)

@@ -62,6 +62,7 @@ def begin_restore(txn: Transaction, command: BeginRestore) -> None:
     """
     name, by, at_ms = command.namespace, command.by, command.at_ms
     txn.emit(EventKind.RESTORE_STARTED, at_ms, by=by)
+    txn.clears_clean_stops = True
     admin.set_policy(txn, SetPolicy(namespace=name, policy=command.policy, by=by, at_ms=at_ms))
     if command.makes_standby:
         standby.become_standby(txn)
@@ -150,6 +151,7 @@ def _merge_shard(txn: Transaction, shard: Shard, row: ImportedShard, by: str) ->
     if row.executor and row.executor != shard.imported_owner and takes_preference(shard):
         shard = shard.replace(cause=Cause.IMPORTED, previous=row.executor)
         txn.put(shard)
+        txn.clean_stops[key] = None  # it may have run elsewhere since
     if row.pin == "":
         shards.unpin(txn, UnpinShard(namespace=name, key=key, by=by, at_ms=at_ms))
     elif row.pin is not None and _is_current(txn, row.pin_until_ms):

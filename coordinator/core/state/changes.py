@@ -34,6 +34,8 @@ class ChangeSet:
     clears_closed: bool = False
     memory: dict[str, int] = field(default_factory=dict)
     temporary: dict[str, bool] = field(default_factory=dict)
+    clean_stops: dict[str, int | None] = field(default_factory=dict)
+    clears_clean_stops: bool = False
     drained: dict[str, DrainedShard] = field(default_factory=dict)
     failure_marks: dict[str, FailureMark | None] = field(default_factory=dict)
     info: Namespace | None = None
@@ -51,6 +53,8 @@ class ChangeSet:
             or self.closed
             or self.memory
             or self.temporary
+            or self.clean_stops
+            or self.clears_clean_stops
             or self.drained
             or self.failure_marks
             or self.info is not None

@@ -35,6 +35,7 @@ from coordinator.core.state.assignments import (
     changed_keys,
 )
 from coordinator.core.state.changes import ChangeRing, ChangeSet, RouteChange, classify_route_change
+from coordinator.core.state.clean_stops import CleanStops
 from coordinator.core.state.indexes import KeyOrder, index_add, index_remove
 from coordinator.core.state.memory import ShardMemory
 from coordinator.core.state.strike_index import StrikeIndex
@@ -73,6 +74,7 @@ class NamespaceImage:
     jobs: Mapping[str, JobRecords] = field(default_factory=dict)
     drained: Mapping[str, DrainedShard] = field(default_factory=dict)
     failure_marks: Mapping[str, FailureMark] = field(default_factory=dict)
+    clean_stops: Mapping[str, int] = field(default_factory=dict)
 
 
 class NamespaceState:
@@ -89,6 +91,7 @@ class NamespaceState:
         "_with_ceiling",
         "actions_revision",
         "assignment_log",
+        "clean_stops",
         "closed",
         "cordons",
         "departed",
@@ -153,6 +156,7 @@ class NamespaceState:
         """The expiry times of the pins that have one, by key."""
         self.temporary: dict[str, None] = {}
         """Keys of the shards that can time out, because a lookup and no operator created them."""
+        self.clean_stops = CleanStops()
         self.strikes = StrikeIndex()
         self.ring = ChangeRing(revision)
         self.assignment_log = AssignmentLog()
@@ -354,6 +358,7 @@ class NamespaceState:
             self.jobs,
             self.drained,
             self.failure_marks,
+            self.clean_stops.epochs,
             *flat,
             *strikes,
             *per_executor,
@@ -380,6 +385,9 @@ class NamespaceState:
         self.drained.update(changes.drained)
         self._commit_marks(changes.failure_marks)
         rows = self._commit_shards(changes)
+        self.clean_stops.commit(changes.clean_stops, rows)
+        if changes.clears_clean_stops or self.info.window is not None:
+            self.clean_stops.epochs.clear()  # a claim window means that entries may be lost
         affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
         changed_executors = dict.fromkeys(changes.executors)
@@ -597,6 +605,7 @@ class NamespaceState:
             jobs=self.jobs.copy(),
             drained=self.drained.copy(),
             failure_marks=self.failure_marks.copy(),
+            clean_stops=self.clean_stops.epochs.copy(),
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -622,6 +631,7 @@ class NamespaceState:
         state.jobs.update(image.jobs)
         state.drained.update(image.drained)
         state.failure_marks.update(image.failure_marks)
+        state.load_clean_stops(image.clean_stops.items())
         return state
 
     def load_records(
@@ -658,6 +668,11 @@ class NamespaceState:
     def load_temporary(self, keys: Iterable[str]) -> None:
         """Mark loaded shards as temporary. Use only before the namespace has readers."""
         self.temporary.update((self.shards[key].key, None) for key in keys if key in self.shards)
+
+    def load_clean_stops(self, epochs: Iterable[tuple[str, int]]) -> None:
+        """Add the confirmed stops of loaded shards. Use only before the namespace has readers."""
+        shards = self.shards
+        self.clean_stops.epochs.update((shards[k].key, epoch) for k, epoch in epochs if k in shards)
 
     def load_memory(self, sizes: Iterable[tuple[str, int]]) -> None:
         """Set the memory of shards that are already loaded."""

@@ -41,7 +41,7 @@ LEFT_OUT = {
         " lease_bound_s import_wait_until_ms",
     },
     "describes executors, which join and report again": {
-        "NamespaceImage": "executors closed reservations memory",
+        "NamespaceImage": "executors closed reservations memory clean_stops",
         "Namespace": "newest_version mass_failure backoff_marks unsaved",
         "Shard": "state epoch cause previous since_ms claimed_epoch",
         "Marks": "target is_warm overdue next_cause strikes",
