@@ -18,11 +18,12 @@ from coordinator.core.controller.drains.counted_failures import (
 from coordinator.core.controller.drains.pace import awaits_reports
 from coordinator.core.controller.failures.cut_offs import known_cut_offs
 from coordinator.core.model.actions import Drain
-from coordinator.core.model.drained import REPEATED, TASK
+from coordinator.core.model.drained import REPEATED, TASK, DrainedShard
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.logged_losses import LoggedLosses
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.moves.drained_shards import RECENT_MOVE_S
 from coordinator.core.tracking.soft_state import SoftState
 
 Result = Literal["pending", "lost", "failing", "unknown", "starting", "restored", "ok"]
@@ -200,14 +201,28 @@ def _count_shard(
     if shard.is_auto_parked or _is_down(shard, silent):
         failures = failures | {TASK: REPEATED}
     is_starting = soft is not None and shard.fate is None and not is_confirmed(soft, shard)
+    settled = _settled_drains(soft, shard, record, at_ms) if soft and is_starting else ()
     for serial in record.moved_by:
         counts, severity = by_serial[serial], severity_against(serial, record, failures)
         if severity:
             is_marked = severity_against(serial, record, marked) >= severity
             group = counts.failing if severity == REPEATED else counts.failed_once
             group.add(1, age_s(mark.since_ms, at_ms) if mark and is_marked else 0.0)
-        if is_starting and severity < REPEATED and (serial, TASK) not in record.excused:
+        is_awaited = serial not in settled and (serial, TASK) not in record.excused
+        if is_starting and is_awaited and severity < REPEATED:
             counts.starting.append(shard.key)
+
+
+def _settled_drains(
+    soft: SoftState, shard: Shard, record: DrainedShard, at_ms: int
+) -> Collection[int]:
+    """The drains that a later start of the shard does not concern, because it ran after their move.
+
+    A shard whose owner restarts just after the move runs nowhere, and is still awaited.
+    """
+    if shard.reserved is not None and age_s(record.moved_ms, at_ms) < RECENT_MOVE_S:
+        return ()
+    return soft.drained.ran_after.get(shard.key, ())
 
 
 def _is_down(shard: Shard, silent: Collection[str]) -> bool:

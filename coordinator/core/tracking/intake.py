@@ -105,6 +105,8 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     soft.health_checks.record(heartbeat)
     if namespace.drain_targets or namespace.failure_marks:
         _record_drained(namespace, soft, heartbeat)
+    else:
+        soft.drained.ran_after.clear()
     soft.key_lists.record(namespace, heartbeat)
     for key in body.key_list.updated if body.key_list else ():
         soft.forgive(key, heartbeat.received_at)

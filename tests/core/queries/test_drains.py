@@ -301,3 +301,45 @@ def test_a_blocked_drain_is_a_hold_that_fails_no_check(reason, count):
         [world.namespace.executors["e1"]]
     )
     assert run_to_completion(search) == (count, [(k, reason) for k in world.keys_owned_by("e1")])
+
+
+def restart_e2(world):
+    world.apply_command(cmd.announce_leaving("e2", back_within_s=30))
+    world.apply_command(cmd.close_incarnation("e2", cause=CloseCause.LEFT, reserve_s=30))
+
+
+@pytest.mark.parametrize(
+    ("after_s", "disturb"),
+    [
+        (6, lambda world, _: begin_drain(world, "e2")),
+        (120, lambda world, _: begin_drain(world, "e2")),
+        (6, lambda world, key: world.apply_command(cmd.move_shard(key, "e3"))),
+        (120, lambda world, _: restart_e2(world)),
+        (120, lambda world, _: world.elect_leader()),
+    ],
+    ids=["drain", "late_drain", "move", "restart", "election"],
+)
+def test_a_finished_drain_does_not_await_later_starts(world, after_s, disturb):
+    moved = {*world.keys_owned_by("e1")}
+    begin_drain(world).run_for(after_s).stop_and_leave("e1")
+    assert result_of(world).result == "ok"
+    disturb(world, min(moved.intersection(world.keys_owned_by("e2"))))
+    assert results_during(world, 6) - {"pending"} == {"ok"}
+
+
+def test_a_shard_that_has_not_run_since_its_move_is_awaited_at_its_next_owner_too(world):
+    for name in ("e2", "e3"):
+        world.executors[name].starts_slowly = {*world.keys_owned_by("e1")}
+    begin_drain(begin_drain(world).run_for(6), "e2")
+    assert results_during(world, 6) == {"starting"}
+    assert result_of(world).starting == 4
+
+
+def test_a_second_drain_awaits_the_shards_that_ran_after_the_first(world):
+    moved = {*world.keys_owned_by("e1")}
+    begin_drain(world).run_for(6).executors["e3"].starts_slowly = moved
+    first, second = run_to_completion(read_results(begin_drain(world, "e2").run_for(10)))
+    assert (first.starting, second.starting) == (0, 2)
+    world.apply_command(cmd.undrain("e1"))
+    world.apply_command(cmd.undrain("e2"))
+    assert not world.run_for(6).soft_state.drained.ran_after

@@ -3,6 +3,9 @@
 A task counts as started once it is created, and its owner may report that within milliseconds,
 before the task has even tried to connect to its database. So one report proves little. A start is
 confirmed by the next regular heartbeat after it.
+
+A drain waits for one such start of each shard. Later moves and restarts are not its doing, so they
+must not make it unfinished again.
 """
 
 from collections.abc import Collection, Iterable
@@ -18,6 +21,9 @@ from coordinator.core.tracking.moves.unstarted_shards import UnstartedShards
 REGULAR_GAP_RATIO: Final = 0.75
 """The least time between two regular heartbeats, as a part of their interval. They have jitter."""
 
+RECENT_MOVE_S: Final = 60.0
+"""For this long after a move, a new leader or a restart of the owner makes its drain wait again."""
+
 
 class DrainedTracker:
     """The leader's unreplicated knowledge of one namespace's drained shards."""
@@ -27,6 +33,8 @@ class DrainedTracker:
         self._unstarted = unstarted
         self._unconfirmed: dict[str, dict[str, float]] = {}
         """By executor and key, when the shard was first reported as running; `inf` if not yet."""
+        self.ran_after: dict[str, tuple[int, ...]] = {}
+        """By key, the drains after whose move a start of the shard was confirmed."""
         self.reported: dict[str, None] = {}
         """The keys whose failure was reported, and is not in their failure mark yet."""
         self.to_review: list[str] = []
@@ -41,6 +49,8 @@ class DrainedTracker:
 
     def before_change(self, key: str, before: Shard | None, after: Shard | None) -> None:
         """Follow a change of a shard's record; called by `NamespaceState.commit`."""
+        if after is None:
+            self.ran_after.pop(key, None)
         if key not in self._namespace.drained and key not in self._namespace.failure_marks:
             return
         if after is None or (before is not None and before.executor == after.executor):
@@ -66,7 +76,14 @@ class DrainedTracker:
         if name not in self._unconfirmed:
             owned = namespace.owned(name).keys()
             keys = (owned & namespace.drained.keys()) | (owned & namespace.failure_marks.keys())
-            self._unconfirmed[name] = dict.fromkeys(keys, inf)
+            # A new leader need not confirm again what has long run without a failure.
+            old_ms = heartbeat.at_ms - 1000 * RECENT_MOVE_S
+            self._unconfirmed[name] = {
+                key: -inf
+                if namespace.shards[key].since_ms < old_ms and key not in namespace.failure_marks
+                else inf
+                for key in keys
+            }
         self._confirm(name, heartbeat.received_at)
 
     def _confirm(self, executor: str, now: float) -> None:
@@ -80,6 +97,8 @@ class DrainedTracker:
                 pending[key] = inf
             elif now - running_since >= gap_s:
                 del pending[key]
+                if (record := namespace.drained.get(key)) is not None:
+                    self.ran_after[key] = record.moved_by
             else:
                 pending[key] = min(running_since, now)
 
