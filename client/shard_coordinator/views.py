@@ -191,6 +191,7 @@ class ExecutorView(Struct, frozen=True):
     recent_load: float | None = None  # in its last few heartbeats
     recent_utilisation: float | None = None
     health_error: str = ""  # the last error of its own health check, while that fails
+    owned_load: float | None = None  # unlike in `load`, a moving shard counts at its present owner
 
 
 class ReturningExecutor(Struct, frozen=True):
@@ -351,6 +352,7 @@ class JobSummary(Struct, frozen=True):
     failing: int = 0
     longest_run: JobShardView | None = None  # among those under way
     last_failure: JobShardView | None = None  # among the failing shards
+    longest_wait: JobShardView | None = None  # among the late shards
 
 
 class JobList(Struct, frozen=True):
@@ -415,6 +417,7 @@ class ShardView(Struct, frozen=True):
     oldest_job_s: float | None = None  # the age of its oldest work, if its owner reports one
     child_error: str | None = None  # of a child of its task, while no code has retrieved it
     jobs: list[JobView] = []  # only in single-shard responses
+    running_s: float | None = None  # how long its task has run since the last of `failures`
 
 
 class ShardsPage(Struct, frozen=True):
@@ -550,6 +553,7 @@ class ExecutorShare(Struct, frozen=True):
     utilisation: float = 0.0
     shards: int = 0
     has_capacity: bool = True  # if not, utilisation is plain load
+    next_shards: int | None = None  # as in `load`, a moving shard counts at its next owner
 
 
 class DominantShard(Struct, frozen=True):

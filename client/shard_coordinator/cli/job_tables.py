@@ -12,6 +12,11 @@ def _longest_run(row: Row) -> str | None:
     return f"{run['key']} ({format_age(run['running_s'])})" if run else None
 
 
+def _longest_wait(row: Row) -> str | None:
+    wait = row.get("longest_wait")
+    return f"{wait['key']} ({format_age(wait['late_s'])})" if wait else None
+
+
 def _last_failure(row: Row) -> str | None:
     failure = row.get("last_failure")
     return f"{failure['key']}: {failure['last_error']}" if failure else None
@@ -42,6 +47,7 @@ JOBS: Final = TableLayout(
         *map(field_column, ("schedule", "shards", "running", "late", "failing")),
         Column("LONGEST-RUN", _longest_run, needs="longest_run"),
         Column("LAST-ERROR", _last_failure, needs="last_failure"),
+        Column("LONGEST-WAIT", _longest_wait, needs="longest_wait"),
     ),
 )
 SHARDS_OF_JOB: Final = TableLayout(

@@ -65,6 +65,16 @@ def _utilisation(row: Row) -> object:
     return _percent("utilisation")(row) if row.get("has_capacity", True) else None
 
 
+def _owned_load(row: Row) -> Any:
+    """The load of the shards in `SHARDS`. An older node has only that after the moves under way."""
+    return row.get("owned_load", row.get("load"))
+
+
+def _owned_utilisation(row: Row) -> object:
+    is_known = row.get("utilisation") is not None
+    return f"{_owned_load(row) / row['capacity']:.0%}" if is_known else None
+
+
 def _recent(row: Row) -> object:
     return _percent("recent_utilisation")(row) or row.get("recent_load")
 
@@ -155,8 +165,8 @@ EXECUTORS: Final = TableLayout(
         field_column("host"),
         field_column("address"),
         field_column("shards"),
-        field_column("load"),
-        Column("USED", _utilisation),
+        Column("LOAD", _owned_load),
+        Column("USED", _owned_utilisation),
         Column("HEARTBEAT", _seconds("heartbeat_age_s")),
         _count_column("starting"),
         _count_column("failing"),
@@ -255,7 +265,7 @@ SHARES: Final = TableLayout(
         field_column("load"),
         Column("USED", _utilisation),
         Column("SHARE", _percent("share")),
-        field_column("shards"),
+        Column("SHARDS", lambda row: row.get("next_shards", row.get("shards"))),
     ),
 )
 NODES: Final = TableLayout(

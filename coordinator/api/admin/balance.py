@@ -175,6 +175,7 @@ def _executor_shares(
             has_capacity=executor in namespace.executors
             and has_known_capacity(namespace, soft, executor),
             shards=len(namespace.owned(executor)),
+            next_shards=status.counts[executor],
         )
         for executor, load in status.loads.items()
     ]

@@ -58,7 +58,7 @@ def hold_views(namespace: NamespaceState, soft: SoftState, app: AppContext) -> l
             kind=hold.kind,
             reason=hold.reason,
             message=hold.message,
-            remedy=remedy(name, hold.reason),
+            remedy=remedy(name, hold.reason, hold.names),
             needs_attention=hold.needs_attention,
             severity=hold.severity,
             retry_in_s=hold.retry_in_s,

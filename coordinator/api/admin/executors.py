@@ -203,6 +203,7 @@ def _executor_view(
         capacity=profile.capacity,
         load=stats.load if stats else None,
         utilisation=stats.load / profile.capacity if stats and has_capacity else None,
+        owned_load=stats.owned_load if stats else None,
         recent_load=recent,
         recent_utilisation=recent / profile.capacity
         if recent is not None and has_capacity

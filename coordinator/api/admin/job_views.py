@@ -41,6 +41,7 @@ def job_summary(name: str, schedules: Iterable[str], totals: JobTotals) -> JobSu
         late=totals.late,
         failing=totals.failing,
         longest_run=None if totals.longest_run is None else job_shard_view(totals.longest_run),
+        longest_wait=None if totals.longest_wait is None else job_shard_view(totals.longest_wait),
         last_failure=None if totals.last_failure is None else job_shard_view(totals.last_failure),
     )
 

@@ -242,6 +242,9 @@ def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) 
         state=shard.state,
         health=None if soft is None else health_of(namespace, soft, shard, now),
         failures=0 if series is None else series.count,
+        running_s=series.running_s
+        if soft and series and series is soft.tasks.of_shard(shard)
+        else None,
         oldest_job_s=None if soft is None else soft.work.oldest_s(shard),
         child_error=None if soft is None else soft.work.child_error(shard),
         last_error=None if soft is None else _error_view(soft, shard, ctx.app.clock.wall_ms()),

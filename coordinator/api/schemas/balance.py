@@ -34,6 +34,7 @@ class ExecutorShare(Struct, frozen=True, kw_only=True):
     utilisation: float  #: Load divided by capacity, as a mean over `balancer.smoothing_horizon_s`.
     has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
     shards: int  #: Number of shards it owns.
+    next_shards: int  #: Number of shards in `load`, where a moving one counts at its next owner.
 
 
 class DominantShard(Struct, frozen=True, kw_only=True):

@@ -89,6 +89,9 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     capacity: float  #: The load it can carry; 1 if undeclared.
     load: float | None  #: Its shards' load, as a mean over `balancer.smoothing_horizon_s`.
     utilisation: float | None  #: That mean divided by capacity; null if capacity is undeclared.
+    owned_load: float | None
+    """The mean load of the shards that it owns now. In `load` and `utilisation`, a moving shard
+    already counts at its next owner."""
     recent_load: float | None  #: Load in its last few heartbeats; null if silent or unmeasured.
     recent_utilisation: float | None  #: Recent load divided by capacity, if both are known.
     silent: bool | None  #: Whether it has sent no heartbeat for half a lease.

@@ -118,6 +118,7 @@ class JobSummary(Struct, frozen=True, kw_only=True):
     late: int  #: Shards that are not failing, and whose run has waited for 10 s or more.
     failing: int  #: Shards without a successful run since their last error.
     longest_run: JobShardView | None  #: The shard with the oldest run that is under way.
+    longest_wait: JobShardView | None  #: The late shard whose run has waited longest.
     last_failure: JobShardView | None  #: The failing shard with the latest error.
 
 

@@ -90,6 +90,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     """Whether its work runs. `failing` also covers a shard that waits for another attempt. Null if
     it is parked or otherwise unassigned, if its owner is silent, and without a leader."""
     failures: int  #: Consecutive failures of its task on the current owner.
+    running_s: float | None  #: How long its task has run since the last of them; null without any.
     oldest_job_s: float | None  #: The age of its oldest job, if its owner reports one.
     child_error: str | None  #: An error in background work, beside which it keeps running.
     last_error: ShardErrorView | None  #: The last error that this leader saw, even if it runs now.

@@ -1,7 +1,7 @@
 """Describes failing shards to operators: their errors, grouped, and why they are parked."""
 
 import re
-from collections.abc import Collection, Iterable
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
@@ -84,9 +84,8 @@ def group_by_error(soft: SoftState, shards: Iterable[Shard]) -> list[ErrorGroup]
     return sorted(groups.values(), key=lambda group: -len(group.keys))
 
 
-def describe_errors(soft: SoftState, shards: Collection[Shard]) -> str:
-    """Quote the commonest errors of these shards, each with its count and one of its shards."""
-    groups = group_by_error(soft, shards)
+def describe_errors(groups: Sequence[ErrorGroup]) -> str:
+    """Quote the commonest errors, each with its count and one of its shards."""
     sentences = []
     for error, keys in groups[:GROUPS_NAMED_MAX]:
         who = keys[0] if len(keys) == 1 else f"{len(keys)} shards, such as {keys[0]}"

@@ -1,9 +1,11 @@
 """Lists a namespace's holds: the current findings of the table of conditions."""
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import Final
 
 from coordinator.core.controller.placement.fleet_summary import Fleet
+from coordinator.core.queries.commands import fill_commands
 from coordinator.core.queries.conditions.model import Observation, Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
 from coordinator.core.queries.pools import pool_statuses
@@ -25,6 +27,8 @@ class NamespaceHold:
     severity: Severity
     retry_in_s: float | None
     affects_few: bool
+    names: Mapping[str, str] = field(default_factory=dict)
+    """See `Finding.names`."""
 
     @property
     def needs_attention(self) -> bool:
@@ -32,14 +36,15 @@ class NamespaceHold:
         return self.severity in (Severity.WARNING, Severity.BLOCKING)
 
 
-def remedy(namespace: str, reason: str) -> str:
-    """How to end a hold with this reason."""
+def remedy(namespace: str, reason: str, names: Mapping[str, str] | None = None) -> str:
+    """How to end a hold with this reason and these `NamespaceHold.names`."""
     ctl = f"shardctl -n {namespace}"
-    return _REMEDIES[reason].format(
+    text = _REMEDIES[reason].format(
         ctl=ctl,
         set=f"shardctl namespace update {namespace} --set",
         proceed=f"{ctl} mass-failure proceed --reason TEXT",
     )
+    return fill_commands(text, names or {})
 
 
 def list_holds(
@@ -56,6 +61,7 @@ def list_holds(
             severity=finding.severity or condition.severity,
             retry_in_s=finding.retry_in_s,
             affects_few=finding.affects_few,
+            names=finding.names,
         )
         for condition in CONDITIONS
         for finding in condition.detect(seen)

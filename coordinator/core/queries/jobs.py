@@ -59,12 +59,16 @@ class JobTotals:
     late: int = 0
     failing: int = 0
     longest_run: JobStatus | None = None
+    longest_wait: JobStatus | None = None
     last_failure: JobStatus | None = None
 
     def add(self, status: JobStatus) -> None:
         """Count a shard."""
         self.shards += status.state not in (JobState.OFF, JobState.PARKED)
-        self.late += status.state is JobState.LATE
+        if status.state is JobState.LATE:
+            self.late += 1
+            waits = (self.longest_wait or status, status)
+            self.longest_wait = max(waits, key=lambda one: one.late_s or 0.0)
         if status.running_s is not None:
             self.running += 1
             runs = (self.longest_run or status, status)

@@ -12,6 +12,7 @@ from coordinator.core.controller.balancing.planner_input import (
 )
 from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.controller.placement.fleet_summary import build_fleet, load_distribution
+from coordinator.core.controller.placement.owned_loads import owned_loads
 from coordinator.core.health.exclusions import Fault
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.planner import (
@@ -38,6 +39,8 @@ class ExecutorStats:
 
     load: float
     """Smoothed load, in the unit of capacity. A shard in a handoff counts toward its target."""
+    owned_load: float
+    """Likewise, but such a shard counts toward its owner."""
     recent_load: float | None
     shard_count: int
     """Owned shards, including those being handed off."""
@@ -69,6 +72,8 @@ class BalanceStatus:
     """The balance under static hashing. None for a large namespace until it is first measured."""
     loads: dict[str, float]
     """Smoothed load by executor."""
+    counts: dict[str, int]
+    """The numbers of the shards that make up `loads`."""
     capacities: dict[str, float]
     skipped: str
     """Why balancing is skipped now; empty if it is not."""
@@ -87,10 +92,16 @@ def all_executor_stats(
 ) -> dict[str, ExecutorStats]:
     """The statistics of every executor, by ID."""
     fleet = build_fleet(namespace, soft, now)
-    excluded = backed_off(namespace, soft, now)
+    excluded, owned = backed_off(namespace, soft, now), owned_loads(namespace, soft, fleet.loads)
     return {
         executor: _executor_stats(
-            namespace, soft, executor, now, load=load, backoff=excluded.get(executor)
+            namespace,
+            soft,
+            executor,
+            now,
+            load=load,
+            owned_load=owned[executor],
+            backoff=excluded.get(executor),
         )
         for executor, load in fleet.loads.items()
     }
@@ -103,8 +114,10 @@ def executor_stats(
     totals = soft.totals.of(namespace, executor)
     unmeasured = totals.unmeasured * soft.loads.mean() if totals.unmeasured else 0.0
     backoff = backed_off(namespace, soft, now).get(executor)
+    load = totals.load + unmeasured
+    owned_load = owned_loads(namespace, soft, {executor: load})[executor]
     return _executor_stats(
-        namespace, soft, executor, now, load=totals.load + unmeasured, backoff=backoff
+        namespace, soft, executor, now, load=load, owned_load=owned_load, backoff=backoff
     )
 
 
@@ -115,10 +128,12 @@ def _executor_stats(
     now: float,
     *,
     load: float,
+    owned_load: float,
     backoff: Fault | None,
 ) -> ExecutorStats:
     return ExecutorStats(
         load=load,
+        owned_load=owned_load,
         recent_load=recent_load(namespace, soft, executor, now),
         shard_count=len(namespace.owned(executor)),
         incoming_count=len(namespace.incoming(executor)),
@@ -168,12 +183,14 @@ def gather_balance_status(
     for part in namespace.shards.parts:
         measured += soft.loads.count_fresh(part, -inf)
         yield len(part)
-    distribution = load_distribution(build_fleet(namespace, soft, now))
+    fleet = build_fleet(namespace, soft, now)
+    distribution = load_distribution(fleet)
     return BalanceStatus(
         figures=distribution.figures,
         bound=bound,
         hashed=hashed,
         loads=distribution.loads,
+        counts=fleet.counts,
         capacities=distribution.capacities,
         skipped=decide(namespace, soft, now, at_ms, facts).why_not(soft.balancer.mode),
         facts=facts,

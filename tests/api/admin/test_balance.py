@@ -43,6 +43,7 @@ async def test_balance_reports_spread_and_its_lower_bound(api: ApiClient):
         "utilisation": total_load,
         "has_capacity": False,
         "shards": 3,
+        "next_shards": 3,
     }
     assert balance["gap"] == pytest.approx(balance["spread"] - balance["best_possible"])
     assert balance["mode"] == "on"

@@ -4,7 +4,13 @@ import pytest
 
 from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.shard import Cause, Shard, ShardState, Strike, StrikeKind, poison_note
-from coordinator.core.queries.failures import describe_errors, error_pattern, last_error, shown_note
+from coordinator.core.queries.failures import (
+    describe_errors,
+    error_pattern,
+    group_by_error,
+    last_error,
+    shown_note,
+)
 from coordinator.core.queries.shard_health import all_failing_keys
 from tests.core.controller_world import World
 from tests.core.queries.findings import send_heartbeat
@@ -31,7 +37,7 @@ def test_the_commonest_errors_come_first():
     errors = {"a": "rare.", "b": "", "c": "common", "d": "common", "e": "other"}
     for key, error in errors.items():
         soft.errors.record(key, "e1", error, at_ms=0)
-    assert describe_errors(soft, [Shard(key) for key in errors]) == (
+    assert describe_errors(group_by_error(soft, map(Shard, errors))) == (
         "2 shards, such as c: common. a: rare. 2 shard(s) have other errors."
     )
 
@@ -50,7 +56,7 @@ def test_a_shard_that_is_parked_after_crashes_says_so():
     strikes = (Strike(kind=StrikeKind.CRASH, executor="a", at_ms=7),)
     shard = Shard("t", ShardState.PARKED).replace(strikes=strikes, note=poison_note(strikes))
     soft = World(executors=0, shards=1).soft_state
-    assert describe_errors(soft, [shard]) == "t: its executors keep crashing."
+    assert describe_errors(group_by_error(soft, [shard])) == "t: its executors keep crashing."
 
 
 def test_the_shards_of_an_executor_without_its_store_have_the_stores_error():

@@ -7,7 +7,7 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.policy import HandoffPolicy
-from coordinator.core.model.reports import TrafficReport
+from coordinator.core.model.reports import TaskFailures, TrafficReport
 from coordinator.core.model.types import CloseCause
 from tests.core import command_builders as cmd
 from tests.core.controller_world import NO_BALANCING, World
@@ -143,3 +143,24 @@ def test_requests_fail_if_over_one_percent_get_a_server_error(monkeypatch, cause
     assert (cause in warning(world, "requests_failing")) is is_fault
     world.partition("e1")
     assert not warning(world.run_for(seconds=7), "requests_failing")  # the report is out of date
+
+
+@pytest.mark.parametrize(
+    ("runs_s", "ending"),
+    [
+        ([0.0], "down."),
+        ([75.0], "{key} has run for 75 s since its last failure."),
+        ([75.0, 0.0, 20.0], "2 of them have run for 20 to 75 s since their last failure."),
+        ([75.0, 75.0], "2 of them have run for 75 s since their last failure."),
+    ],
+)
+def test_a_restarting_task_is_listed_with_the_time_for_which_it_has_run_since(runs_s, ending):
+    world = settled_world()
+    keys = sorted(world.keys_owned_by("e1"))
+    world.executors["e1"].task_failures = {
+        key: TaskFailures(count=8, for_s=200.0, ran_s=15.0, running_s=run_s, error="down")
+        for key, run_s in zip(keys, runs_s, strict=False)
+    }
+    hold = holds_by_name(world.run_for(3))["task_restarts/task_restarts"]
+    assert hold.message.endswith(ending.format(key=keys[0]))
+    assert hold.names == {"KEY": keys[0]}

@@ -69,6 +69,13 @@ def test_the_records_of_a_removed_job_are_left_out():
     assert tracker.schedules() == {"new": {"every 5 s"}}
 
 
+def test_totals_name_the_longest_wait():
+    jobs, totals = {"sync": JobReport(overdue={"a": 12, "b": 40})}, JobTotals()
+    for row in statuses(*tracked(jobs, a=due(12), b=due(40))):
+        totals.add(row)
+    assert (totals.late, totals.longest_wait.shard.key) == (2, "b")
+
+
 def test_totals_name_the_longest_run_and_the_last_failure():
     jobs, totals = {"sync": JobReport(running={"a": 1, "b": 9})}, JobTotals()
     rows = statuses(*tracked(jobs, p=due(900), a=due(0, error_ms=9), b=due(0, error_ms=5)))

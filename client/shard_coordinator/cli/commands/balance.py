@@ -146,6 +146,8 @@ async def status(session: Session) -> None:
         print_data("\n" + _wrap("HOLD    ", kind + hold["message"]))
         print_data(_wrap("REMEDY  ", hold["remedy"]))
     session.print_list(body, output.SHARES, before="\n")
+    if view.get("in_flight"):
+        print_data("These figures count moving shards at their next owners.")
     shown = moves if session.settings.output == "wide" else moves[:_LAST_MOVES_SHOWN]
     session.print_list(msgspec.json.encode({"moved": shown}), LAST_MOVES, before="\n")
     if len(shown) < len(moves):

@@ -71,11 +71,13 @@ def unassigned(seen: Observation) -> Iterator[Finding]:
     keys = waiting or _unstartable_keys(seen)
     if not keys:
         return
-    message = f"{len(keys)} shard(s) have no owner, such as {next(iter(keys))!r}."
+    example = next(iter(keys))
+    message = f"{len(keys)} shard(s) have no owner, such as {example!r}."
     causes = (namespace.shards[key].cause for key in islice(keys, EXAMINED_MAX))
     if namespace.executors or Cause.LOST in causes:
         others_start = not waiting and not seen.soft.failures.unexplained()
-        yield Finding(message, affects_few=others_start and are_few(seen, len(keys)))
+        is_few = others_start and are_few(seen, len(keys))
+        yield Finding(message, affects_few=is_few, names={"KEY": example})
     else:  # a new namespace, or a nightly job whose executors have left
         yield Finding(f"{message} No executor is running.", "not_running", Severity.NOTICE)
 
@@ -146,7 +148,8 @@ def no_room(seen: Observation) -> Iterator[Finding]:
         count, key = sum(pool.waiting for pool in affected), affected[0].example or ""
         waits = "wait for memory" if obstacle is Obstacle.MAX_MEMORY else "wait"
         why = describe_wait(seen.namespace, key)
-        yield Finding(f"{count} shard(s) {waits}, such as {key!r}: {why}.", obstacle.value)
+        message = f"{count} shard(s) {waits}, such as {key!r}: {why}."
+        yield Finding(message, obstacle.value, names={"KEY": key})
 
 
 def mixed_memory_units(seen: Observation) -> Iterator[Finding]:

@@ -1,6 +1,7 @@
 """Detects what keeps the balancer from evening out the load."""
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator, Mapping
+from itertools import islice
 from typing import Final
 
 from coordinator.core.controller import messages
@@ -27,6 +28,7 @@ from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.conditions.running_work import find_held_by_work
 from coordinator.core.queries.pools import executors_needed
+from coordinator.core.queries.shard_health import EXAMINED_MAX
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_default_slots, is_saturated
@@ -109,7 +111,9 @@ def _skips(seen: Observation) -> Iterator[Finding]:
         return
     if plan.needs_uncordon and _is_uneven(namespace, soft, seen.fleet):
         message = "Load is left uneven: an executor that could take some is cordoned."
-        yield Finding(message, BlockedReason.NO_TARGET.value, Severity.INFO)
+        hottest = load_distribution(seen.fleet).figures.hottest
+        names = _example(seen, hottest, BlockedReason.NO_TARGET)
+        yield Finding(message, BlockedReason.NO_TARGET.value, Severity.INFO, names=names)
     elif plan.stop in _LEFT_UNEVEN and _is_uneven(namespace, soft, seen.fleet):
         message = f"Load is left uneven: {messages.STOPS[plan.stop]}."
         yield Finding(message, plan.stop.value, Severity.INFO)
@@ -124,7 +128,8 @@ def blocked(seen: Observation) -> Iterator[Finding]:
             f"Executor {held.name} is not relieved: {held.busy_shards} of its shards have running"
             " work, which balancing never interrupts."
         )
-        yield Finding(message, BlockedReason.BUSY.value, Severity.NOTICE)
+        names = _example(seen, held.name, BlockedReason.BUSY)
+        yield Finding(message, BlockedReason.BUSY.value, Severity.NOTICE, names=names)
     plan = _last_plan(seen.soft)
     if plan is None or plan.blocked is None:
         return
@@ -137,7 +142,26 @@ def blocked(seen: Observation) -> Iterator[Finding]:
     if reason is BlockedReason.MEMORY:  # `saturation` reports it if the executor has no time left
         yield Finding(message, reason.value, Severity.NOTICE)
         return
-    yield Finding(message, reason.value, None if reason in LASTING_BLOCKS else Severity.INFO)
+    severity = None if reason in LASTING_BLOCKS else Severity.INFO
+    yield Finding(
+        message, reason.value, severity, names=_example(seen, plan.blocked.executor, reason)
+    )
+
+
+def _example(seen: Observation, executor: str, reason: BlockedReason) -> dict[str, str]:
+    """A heavy shard that stays on the executor for this reason, if the remedy needs one."""
+    namespace, soft = seen.namespace, seen.soft
+    owned = namespace.owned(executor)
+    candidates: Mapping[BlockedReason, Collection[str]] = {
+        BlockedReason.PINNED: namespace.pinned,
+        BlockedReason.BUSY: soft.work.reported_busy(executor),
+        BlockedReason.FAILED_STOP: soft.balancer.failed_moves.held,
+        BlockedReason.NO_TARGET: owned,
+    }
+    fewer, more = sorted((owned, candidates.get(reason, ())), key=len)
+    keys = islice(filter(more.__contains__, fewer), EXAMINED_MAX)
+    key = min(keys, key=lambda key: (-(soft.loads.smoothed(key) or 0.0), key), default=None)
+    return {} if key is None else {"KEY": key}
 
 
 def too_few_executors(seen: Observation) -> Iterator[Finding]:

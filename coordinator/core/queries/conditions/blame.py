@@ -16,7 +16,7 @@ from coordinator.core.health.verdict import Signal
 from coordinator.core.model.actions import CutOff
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
-from coordinator.core.queries.conditions.failed_jobs import describe_failing_jobs
+from coordinator.core.queries.conditions.failed_jobs import find_failing_jobs
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.failures import (
     FEW_SHARDS,
@@ -24,6 +24,7 @@ from coordinator.core.queries.failures import (
     LARGE_SHARE,
     MEMORY_ADVICE,
     describe_errors,
+    group_by_error,
 )
 from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
@@ -52,7 +53,7 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
     total, sentences = len(namespace.shards), []
     if shards:
         count = f"At least {len(shards)}" if len(examined) == EXAMINED_MAX else len(shards)
-        sentences += [f"{count} of {total} shard(s) keep failing.", describe_errors(soft, shards)]
+        sentences += [f"{count} of {total} shard(s) keep failing.", _describe(seen, shards)[0]]
     new = len(_recently_broken(seen, broken))
     if new > max(FEW_SHARDS, FEW_SHARDS_RATIO * total):  # `broken_shards` quotes their errors
         sentences.append(f"{new} of {total} shards broke in the last {RECENT_MINUTES} minutes.")
@@ -60,8 +61,7 @@ def failing_shards(seen: Observation) -> Iterator[Finding]:
         sentences.append(f"{len(broken)} of {total} shards are broken.")
     if sentences:
         yield Finding(" ".join(sentences), affects_few=are_few(seen, len(shards), new))
-    if message := describe_failing_jobs(seen, is_widespread=True):
-        yield Finding(message, "job_widespread")
+    yield from find_failing_jobs(seen, is_widespread=True)
 
 
 def are_few(seen: Observation, failing: int, newly_broken: int = 0) -> bool:
@@ -107,10 +107,29 @@ def restarting_shards(seen: Observation) -> Iterator[Finding]:
         if _keeps_restarting(series)
     )
     if shards := list(filter(None, map(seen.namespace.shards.get, islice(keys, EXAMINED_MAX)))):
+        errors, example = _describe(seen, shards)
         yield Finding(
             f"{len(shards)} shard(s) have failed {RESTARTS_MIN} times or more, without a"
-            f" successful block since. {describe_errors(soft, shards)}"
+            f" successful block since. {errors}",
+            names={"KEY": example},
         )
+
+
+def _describe(seen: Observation, shards: list[Shard]) -> tuple[str, str]:
+    """Quote the shards' errors, and say for how long they have run since. Also return an example.
+
+    A repaired task stays in a hold until it has proved itself, so only that time shows the repair.
+    """
+    groups = group_by_error(seen.soft, shards)
+    text = describe_errors(groups)
+    all_series = ((shard.key, seen.soft.tasks.of_shard(shard)) for shard in shards)
+    runs = sorted((one.running_s, key) for key, one in all_series if one and not one.is_failing)
+    if len(runs) == 1:
+        text += f" {runs[0][1]} has run for {runs[0][0]:.0f} s since its last failure."
+    elif runs:
+        times = " to ".join(dict.fromkeys(f"{runs[at][0]:.0f}" for at in (0, -1)))
+        text += f" {len(runs)} of them have run for {times} s since their last failure."
+    return text, groups[0].keys[0]
 
 
 def _keeps_restarting(series: FailureSeries) -> bool:
@@ -129,14 +148,17 @@ def broken_shards(seen: Observation) -> Iterator[Finding]:
     if 0 < len(new) < len(keys):
         message += f" Of these, {len(new)} broke in the last {RECENT_MINUTES} minutes."
     examined = seen.namespace.shards.get_all(islice(new or keys, EXAMINED_MAX))
-    message += f" {describe_errors(seen.soft, examined)}"
+    errors, example = _describe(seen, examined)
+    message += f" {errors}"
     if any(shard.is_auto_parked and is_parked_for_crashes(shard) for shard in examined):
         message += f" {MEMORY_ADVICE}"
     retries = map(seen.soft.parks.retry_at, seen.namespace.strikes.auto_parked)
     left_s = _soonest(retries, seen.now)
     if left_s is not None:
         message += f" Next retry in {ceil(left_s)} s."
-    yield Finding(message, "poison", None if new else Severity.NOTICE, left_s)
+    yield Finding(
+        message, "poison", None if new else Severity.NOTICE, left_s, names={"KEY": example}
+    )
 
 
 def _recently_broken(seen: Observation, keys: Iterable[str]) -> list[str]:
@@ -189,7 +211,7 @@ def backed_off_executors(seen: Observation) -> Iterator[Finding]:
                 keeps_crashing_under_its_name(seen.soft, name) for name in names
             )
             severity = Severity.BLOCKING if blocks else Severity.WARNING
-            yield Finding(message, reason.value, severity, retry_in_s=left_s)
+            yield Finding(message, reason.value, severity, left_s, names={"EXECUTOR": min(names)})
     yield from _crashing_in_service(seen)
 
 

@@ -21,8 +21,9 @@ def stalled_drains(seen: Observation) -> Iterator[Finding]:
                 sources[target].append(record.id)
     if not sources or namespace.info.window is not None:
         return
-    if blocked := [*_describe_blocked(seen, sources)]:
-        yield Finding(f"The drain of {list_names(blocked)} is blocked.")
+    if blocked := dict(_describe_blocked(seen, sources)):
+        message = f"The drain of {list_names(blocked)} is blocked."
+        yield Finding(message, names={"ID": namespace.drains[blocked[min(blocked)]].id})
     failing = failing_in_flight(namespace, seen.soft, seen.at_ms)
     if len(failing) == namespace.info.policy.drain_in_flight:
         names = list_names([f"{kind} {name}" for kind, name in sources])
@@ -30,7 +31,9 @@ def stalled_drains(seen: Observation) -> Iterator[Finding]:
         yield Finding(message, "moved_shards_fail")
 
 
-def _describe_blocked(seen: Observation, sources: dict[Target, list[str]]) -> Iterator[str]:
+def _describe_blocked(
+    seen: Observation, sources: dict[Target, list[str]]
+) -> Iterator[tuple[str, Target]]:
     """Of a large drain, this reads only the handoffs and a sample of the other shards."""
     namespace, sample_size = seen.namespace, 1 + EXAMINED_MAX // len(sources)
     blocked = BlockedShards(namespace, seen.soft)
@@ -39,4 +42,4 @@ def _describe_blocked(seen: Observation, sources: dict[Target, list[str]]) -> It
         shards = chain(*map(namespace.outgoing, executors), map(namespace.shards.__getitem__, keys))
         reasons = {*map(blocked.reason, islice(shards, sample_size))}
         if all(reasons):
-            yield f"{kind} {name} ({', '.join(sorted(reasons))})"
+            yield f"{kind} {name} ({', '.join(sorted(reasons))})", (kind, name)

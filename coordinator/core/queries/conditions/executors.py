@@ -51,7 +51,8 @@ def long_work(seen: Observation) -> Iterator[Finding]:
         oldest = max(ages, key=ages.__getitem__)
         yield Finding(
             f"{len(ages)} shard(s) have work that has run for over {LONG_WORK_S // 60} min."
-            f" The oldest is in {oldest}: {ages[oldest] / 60:.0f} min."
+            f" The oldest is in {oldest}: {ages[oldest] / 60:.0f} min.",
+            names={"KEY": oldest},
         )
 
 
@@ -75,7 +76,9 @@ def late_jobs(seen: Observation) -> Iterator[Finding]:
         return
     age_s, job, key = longest
     yield Finding(
-        f"{message} Job {job} of shard {key} has run for {age_s / 60:.0f} min.", "long_run"
+        f"{message} Job {job} of shard {key} has run for {age_s / 60:.0f} min.",
+        "long_run",
+        names={"JOB": job},
     )
 
 

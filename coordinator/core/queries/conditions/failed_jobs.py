@@ -27,13 +27,12 @@ EXAMPLES_COMPARED_MAX: Final = 100
 
 def failing_jobs(seen: Observation) -> Iterator[Finding]:
     """Scheduled jobs that keep failing for a few shards."""
-    if message := describe_failing_jobs(seen, is_widespread=False):
-        yield Finding(message)
+    return find_failing_jobs(seen, is_widespread=False)
 
 
-def describe_failing_jobs(seen: Observation, *, is_widespread: bool) -> str:
+def find_failing_jobs(seen: Observation, *, is_widespread: bool) -> Iterator[Finding]:
     """Describe the jobs that keep failing for many shards, or else those that do for few."""
-    tracker, sentences = seen.soft.job_failures, []
+    tracker, sentences, examples = seen.soft.job_failures, [], []
     for job in tracker.failing_jobs():
         executors = tracker.of_job(job).values()
         # Shorter failures, as during the restart of a database, are not even a notice.
@@ -47,11 +46,17 @@ def describe_failing_jobs(seen: Observation, *, is_widespread: bool) -> str:
         pages = _affects_large_share(lasting, total) or _has_spread(lasting, total, seen.now)
         if pages == is_widespread:
             count = sum(one.failing for one in executors)
-            example = _example(seen, job, lasting)
+            key = _example_key(seen, lasting)
+            example = f", such as {key}: {_error_of(seen, job, key)}" if key else ""
             sentences.append(f"{subject} fails for {count} of {total} shard(s){example}.")
+            examples.append(
+                ({} if job == UNNAMED else {"JOB": job}) | ({"KEY": key} if key else {})
+            )
     if (others := len(sentences) - JOBS_NAMED_MAX) > 0:
         sentences[JOBS_NAMED_MAX:] = [f"{others} more job(s) fail."]
-    return " ".join(sentences)
+    if sentences:
+        names = max(examples[:JOBS_NAMED_MAX], key=len)
+        yield Finding(" ".join(sentences), "job_widespread" if is_widespread else "", names=names)
 
 
 def _affects_large_share(executors: Collection[JobHealth], total: int) -> bool:
@@ -70,12 +75,14 @@ def _has_spread(executors: Collection[JobHealth], total: int, now: float) -> boo
     return recent > max(FEW_SHARDS, FEW_SHARDS_RATIO * total)
 
 
-def _example(seen: Observation, job: str, executors: Collection[JobHealth]) -> str:
-    """Name one of the failing shards, with its error if that is known."""
+def _example_key(seen: Observation, executors: Collection[JobHealth]) -> str:
+    """One of the failing shards; empty if none is known."""
+    keys = (key for one in executors for key in one.failures if key in seen.namespace.shards)
+    return min(islice(keys, EXAMPLES_COMPARED_MAX), default="")
+
+
+def _error_of(seen: Observation, job: str, key: str) -> str:
     namespace, soft = seen.namespace, seen.soft
-    keys = (key for one in executors for key in one.failures if key in namespace.shards)
-    if (key := min(islice(keys, EXAMPLES_COMPARED_MAX), default=None)) is None:
-        return ""
     errors = (record.error for record in soft.jobs.records(namespace, key) if record.job == job)
     error = next(errors, "") or error_text(soft, namespace.shards[key])
-    return f", such as {key}: {error.rstrip('.') or 'no error is known'}"
+    return error.rstrip(".") or "no error is known"

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
+from types import MappingProxyType
 from typing import Literal, NamedTuple
 
 from coordinator.core.controller.placement.fleet_summary import Fleet
@@ -51,6 +52,8 @@ class Finding(NamedTuple):
     """Seconds until the leader acts by itself, if that is scheduled."""
     affects_few: bool = False
     """Whether only a few shards fail while others work. That opens a ticket instead of a page."""
+    names: Mapping[str, str] = MappingProxyType({})
+    """What the words in capitals in the remedy's commands stand for, such as `KEY`."""
 
 
 class Alert(NamedTuple):
@@ -72,4 +75,5 @@ class Condition(NamedTuple):
     severity: Severity
     alert: Alert | None
     remedies: Mapping[str, str]
-    """By reason. `{ctl}`, `{set}` and `{proceed}` stand for commands of `shardctl`."""
+    """By reason. `{ctl}`, `{set}` and `{proceed}` stand for commands of `shardctl`. A word in
+    capitals in a command is replaced from `Finding.names`, or else left to the reader."""

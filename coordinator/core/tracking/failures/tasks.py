@@ -36,6 +36,8 @@ class FailureSeries:
     last_at: float
     attempt_s: float
     """How long an attempt takes to fail."""
+    running_s: float
+    """How long the current attempt had run at the last report; 0 between attempts."""
     is_failing: bool
     """False while the current attempt has run long enough to count as recovered."""
     signal: Signal | None
@@ -262,6 +264,7 @@ def _updated(
         first_at=first_at,
         last_at=last_at,
         attempt_s=attempt_s,
+        running_s=report.running_s,
         is_failing=has_just_failed or signal is Signal.TASK,
         signal=signal,
         needs_success=report.needs_job,
