@@ -378,7 +378,7 @@ async def test_empty_cluster_shows_how_to_start(
         await save_screenshot(tab.page, "empty-light")
         await cluster.operator.create_namespace(NAMESPACE, kind="open")
         await tab.page.wait_for_selector("#executors-none:not([hidden])")
-        assert await read_text(tab, "#executors-none") == "No executor has joined."
+        assert await read_text(tab, "#executors-none") == "No executor is running."
         await save_screenshot(tab.page, "no-executors-light")
         assert tab.errors == []
 

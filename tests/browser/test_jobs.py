@@ -55,7 +55,7 @@ async def test_jobs_are_listed_with_their_names_and_errors_as_text(open_tab, sav
         jobs = await read_table(tab, "jobs")
         assert "Europe/Paris" in jobs["report"]["Schedule"]
         assert [jobs[JOB][title] for title in ("Shards", "Late", "Failing")] == ["3", "1", "1"]
-        notes = jobs[JOB]["Longest run and last error"]
+        notes = jobs[JOB]["Longest run, longest wait and last error"]
         assert f"{HUNG} has run for" in notes
         assert f"{BAD} failed: LookupError: {ERROR}" in notes
 

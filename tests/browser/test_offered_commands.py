@@ -17,7 +17,10 @@ pytestmark = BROWSER_MARKS
 ALL_OFFERS = """async () => {
   const { endCommands, executorCommands, jobCommands, shardCommands } =
     await import("./assets/commands.js");
-  const context = { endpoint: location.origin, namespace: "flights", reason: "it's", target: "e2" };
+  const context = {
+    endpoint: location.origin, namespace: "flights", reason: "it's", target: "e2",
+    mayMove: true, seesAll: true,
+  };
   return ["acme", "-a b"].flatMap((name) => {
     const targets = ["executor", "host", "zone"].map((kind) => `${kind}/${name}`);
     const shard = { key: name, executor: "e1", parked: null, jobs: [{ name, state: "waiting" }] };
@@ -88,7 +91,7 @@ async def test_the_commands_of_all_holds(open_tab, url, tmp_path):
     # A part of a command, such as `executor list`, could not be pasted.
     assert [text for text in quoted if text.split()[0] in shardctl.commands] == []
     (tmp_path / "backup").touch()
-    values = {"<why>": "why", "EPOCH": "7", "FILE": str(tmp_path / "backup")}
+    values = {"<why>": "why", "<epoch>": "7", "<file>": str(tmp_path / "backup")}
     lines = [
         re.sub("|".join(values), lambda match: values[match[0]], text)
         for text in quoted

@@ -1,15 +1,18 @@
 // The page's address, which names the namespace and the open dialog: `#ns=orders&shard=acme`.
 //
 // An open dialog has its own entry in the history, above one without it, so Back only closes it.
+//
+// A page cannot delete entries of the history. So each one has the number of its reader, which grows
+// at a sign-out, and Back empties an entry of an earlier reader instead of following it.
 
 const KINDS = ["shard", "executor", "job"];
-const DIALOG_ENTRY = "dialog";
 
 export class Address {
   namespace = "";
   /** The dialog's subject, `{kind, name}`, or null. */
   subject = null;
   #afterBack = null; // the writes that wait for `history.back()`; null unless it is under way
+  #reader = history.state?.reader ?? 0;
   #onChange;
 
   constructor(onChange) {
@@ -34,8 +37,14 @@ export class Address {
   /** A default, which the reader did not choose, gets no entry in the history. */
   selectNamespace(namespace, { isDefault = false } = {}) {
     [this.namespace, this.subject] = [namespace, null];
-    this.#write(() => history[isDefault ? "replaceState" : "pushState"](null, "", formatHash(namespace, null)));
+    this.#write(() => this.#setEntry(isDefault ? "replaceState" : "pushState", namespace));
     this.#onChange();
+  }
+
+  /** Empty the address, and keep the history from restoring any earlier one. */
+  forget() {
+    this.#reader += 1;
+    this.selectNamespace("", { isDefault: true });
   }
 
   /** Open the dialog of a subject, or close it with null. */
@@ -46,6 +55,9 @@ export class Address {
   }
 
   #read() {
+    if (history.state?.reader < this.#reader) this.#setEntry("replaceState", "");
+    // The entry of a link, or of a typed address, has no reader yet.
+    history.replaceState({ ...history.state, reader: this.#reader }, "");
     const fields = new URLSearchParams(location.hash.slice(1));
     const kind = KINDS.find((one) => fields.get(one));
     this.namespace = fields.get("ns") ?? "";
@@ -60,16 +72,20 @@ export class Address {
   }
 
   #writeSubject() {
-    const hasEntry = history.state === DIALOG_ENTRY;
+    const hasEntry = history.state?.isDialog;
     if (this.subject && hasEntry) {
-      history.replaceState(DIALOG_ENTRY, "", this.hash);
+      this.#setEntry("replaceState", this.namespace, this.subject);
     } else if (this.subject) {
-      history.replaceState(null, "", formatHash(this.namespace, null));
-      history.pushState(DIALOG_ENTRY, "", this.hash);
+      this.#setEntry("replaceState", this.namespace);
+      this.#setEntry("pushState", this.namespace, this.subject);
     } else if (hasEntry) {
       this.#afterBack = [];
       history.back();
     }
+  }
+
+  #setEntry(method, namespace, subject = null) {
+    history[method]({ reader: this.#reader, isDialog: subject !== null }, "", formatHash(namespace, subject));
   }
 }
 

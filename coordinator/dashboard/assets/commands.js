@@ -11,10 +11,15 @@ function quote(text) {
 /** The beginning of every command. */
 export const shardctl = (endpoint) => `shardctl --endpoints ${quote(endpoint)}`;
 
-/** Adapt the commands between backticks in a message of the API. A shell refuses `<why>`. */
+// In the API's commands, a word in capitals stands for a value that the reader must supply. A name
+// that looks like one is quoted.
+const QUOTED_OR_PLACEHOLDER = /'[^']*'|"[^"]*"|(?<= )[A-Z]+(?= |$)/g;
+const markPlaceholder = (word) => (/^['"]/.test(word) ? word : `<${word === "TEXT" ? "why" : word.toLowerCase()}>`);
+
+/** Adapt the commands between backticks in a message of the API. A shell refuses a placeholder such as `<why>`. */
 export function adaptCommands(text, endpoint) {
-  return text.replace(/`shardctl ([^`]*)`/g,
-    (_, rest) => `\`${shardctl(endpoint)} ${rest.replace("--reason TEXT", "--reason <why>")}\``);
+  return text.replace(/`shardctl( [^`]*)`/g,
+    (_, rest) => `\`${shardctl(endpoint)}${rest.replace(QUOTED_OR_PLACEHOLDER, markPlaceholder)}\``);
 }
 
 // `options` maps each flag to its value, or to true. A name that begins with "-" is read as an
@@ -30,11 +35,12 @@ function formatCommand({ endpoint, namespace }, command, names, options = {}) {
 
 // Each function below returns offers: `{id, effect, line, missing}`. `missing` says what the reader
 // must still enter. `context` has the endpoint, the namespace, and the `reason` and `target` entered.
+// Its `seesAll` says that the token has no limit on namespaces, which `--all-namespaces` requires.
 
 const missingReason = ({ reason }) => (reason ? "" : "Enter a reason first.");
 
 export function shardCommands(shard, context) {
-  const { reason, target } = context;
+  const { reason, target, mayMove } = context;
   const line = (verb, options) => formatCommand(context, `shard ${verb}`, [shard.key], options);
   const isParked = shard.parked !== null;
   const jobs = (shard.jobs ?? []).filter((job) => job.state && job.state !== "off" && job.state !== "parked");
@@ -42,11 +48,11 @@ export function shardCommands(shard, context) {
     { id: "inspect", effect: "Show this shard. Changes nothing.", line: line("inspect") },
     isParked && { id: "undrain", effect: "Let this parked shard run again.", line: line("undrain", { reason }) },
     shard.pinned && { id: "unpin", effect: "Remove its pin, so that it can move.", line: line("unpin", { reason }) },
-    isMovable(shard) && {
+    mayMove && {
       id: "move", effect: "Move it. It stops here, and starts on the other executor.",
       line: line("move", { to: target, reason, wait: true }), missing: target ? "" : "Choose an executor first.",
     },
-    !isParked && {
+    !isParked && !shard.retiring && {
       id: "drain", effect: "Stop it. It then stays parked, and runs nowhere until you undrain it.", isHarmful: true,
       line: line("drain", { reason }), missing: missingReason(context),
     },
@@ -57,12 +63,24 @@ export function shardCommands(shard, context) {
   ].filter(Boolean);
 }
 
-export const isMovable = (shard) => shard.executor !== null && shard.parked === null && !shard.pinned;
+/** The executors to which an operator can move the shard now. `placement` counts shards at their owners, and may be null. */
+export function moveTargets(shard, placement) {
+  if (!placement || shard.state !== "owned" || shard.pinned || placement.skipped === "recovering") return [];
+  const servesAny = placement.pools.some(({ pool, may_run_outside: mayRunOutside }) => pool === shard.pool && mayRunOutside);
+  const hasRoom = (one) => one.shards + (one.incoming ?? 0) < (one.max_shards ?? Infinity) &&
+    one.memory + (shard.memory ?? 0) <= (one.max_memory ?? Infinity);
+  return placement.executors.filter((one) =>
+    one.may_receive && one.executor !== shard.executor && (servesAny || one.pool === shard.pool) && hasRoom(one));
+}
 
-/** `drains` are the namespace's drains. */
-export function executorCommands({ executor: name, host, zone, cordon }, drains, context) {
+/** `drains` are the namespace's drains, and `fleet` its executors. */
+export function executorCommands({ executor: name, host, zone, cordon }, drains, context, fleet = []) {
   const targets = [`executor/${name}`, `host/${host}`, `zone/${zone}`];
   const drained = targets.filter((target) => drains.some((drain) => drain.target === target));
+  // A drain is refused if no other executor can take the shards.
+  const mayDrain = (isCovered) =>
+    !fleet.some((one) => isCovered(one) && one.shards > 0) || fleet.some((one) => !isCovered(one) && one.may_receive);
+  const mayDrainHost = host && (drained.includes(targets[1]) || mayDrain((one) => one.host === host));
   const offerDrain = (id, effect, names, options) => ({
     id, effect, missing: missingReason(context),
     line: formatCommand(context, "executor drain", names, { ...options, reason: context.reason, wait: true }),
@@ -75,11 +93,11 @@ export function executorCommands({ executor: name, host, zone, cordon }, drains,
     },
     ...drained.flatMap((target) => endCommands("drain", target, context)),
     ...cordon ? endCommands("cordon", cordon.target, context) : [],
-    !drained.includes(targets[0]) &&
+    !drained.includes(targets[0]) && mayDrain((one) => one.executor === name) &&
       offerDrain("drain", "Drain this executor. Its shards move to others, which may be on the same host.", [name]),
-    host && !drained.includes(targets[1]) &&
+    mayDrainHost && !drained.includes(targets[1]) &&
       offerDrain("drain host", `Drain host ${host} in this namespace. Its shards move to other hosts.`, [], { host }),
-    host && offerDrain("drain host everywhere", `Drain host ${host} in all namespaces, to prepare a reboot.`,
+    mayDrainHost && context.seesAll && offerDrain("drain host everywhere", `Drain host ${host} in all namespaces, to prepare a reboot.`,
       [], { host, "all-namespaces": true }),
   ].filter(Boolean);
 }
@@ -95,7 +113,7 @@ export function endCommands(action, target, context) {
   if (kind !== "host") return [offer("", kind === "zone" ? { zone: name } : {})];
   const here = offer(" in this namespace", { host: name });
   // Only a drain can be ordered for all namespaces.
-  return action === "drain" ? [here, offer(" in all namespaces", { host: name, "all-namespaces": true })] : [here];
+  return action === "drain" && context.seesAll ? [here, offer(" in all namespaces", { host: name, "all-namespaces": true })] : [here];
 }
 
 export function jobCommands(name, context) {

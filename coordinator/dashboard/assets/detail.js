@@ -34,6 +34,7 @@ export function renderShard(shard, { pool, open }) {
       ["Health", shard.health],
       ["Oldest job", shard.oldest_job_s ? formatDuration(shard.oldest_job_s) : null],
       ["Failures in a row", shard.failures || null],
+      ["Has run since then for", shard.running_s ? formatDuration(shard.running_s) : null],
       ["Last error", shard.last_error &&
         `${shard.last_error.error} (on ${shard.last_error.executor} at ${formatTime(new Date(shard.last_error.at))})`],
       ["Next owner", shard.next],
@@ -62,8 +63,7 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
     .filter((target) => drainList.drains.some((one) => one.target === target))
     .map((target) => describeElsewhere(drainList, target)).find(Boolean);
   const column = placement?.executors.find((one) => one.executor === executor.executor);
-  // Like the placement, the executor's own figures leave out the shards that it is handing over.
-  const { load, utilisation } = column?.owned ?? executor;
+  const load = executor.owned_load ?? executor.load; // an older leader does not send the first
   const { format } = unitFor(placement !== null, placement?.high_mark);
   const process = executor.process ?? {};
   return [
@@ -78,7 +78,7 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
       ["Address", executor.address],
       ["Version", executor.version],
       ["Recent utilisation", executor.recent_utilisation == null ? null : format(executor.recent_utilisation)],
-      ["Mean utilisation", executor.utilisation === null ? null : format(utilisation)],
+      ["Mean utilisation", executor.utilisation === null ? null : format(load / executor.capacity)],
       ["Recent load", executor.recent_load == null ? null : formatNumber(executor.recent_load)],
       ["Mean load", executor.load === null ? "unknown"
         : executor.utilisation === null ? formatNumber(load)

@@ -1,7 +1,7 @@
 // The dialog of one shard, executor or job. Like the page, it is drawn again from each reading.
 
 import {
-  executorCommands, isMovable, jobCommands, renderCopyable, renderOffer, shardCommands,
+  executorCommands, jobCommands, moveTargets, renderCopyable, renderOffer, shardCommands,
 } from "./commands.js";
 import { renderExecutor, renderJob, renderShard } from "./detail.js";
 import { byId, el, link, patchChildren, setText } from "./dom.js";
@@ -97,7 +97,7 @@ export class Dialog {
     const pool = placement && hasPools(placement) ? body.pool : null;
     return [
       ...RENDERERS[this.#subject.kind](body, { pool, placement, drainList, open: this.#open }),
-      this.#renderCommands(body, placement, drainList.drains),
+      this.#renderCommands(body, placement, drainList),
       el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(`${this.#api.url}/${this.#address.hash}`)),
     ];
   }
@@ -114,16 +114,18 @@ export class Dialog {
       el("p", { class: "quiet" }, `Among the ${formatCount(keys.size, "key")} on the map and in the events.`))];
   }
 
-  #renderCommands(body, placement, drains) {
+  #renderCommands(body, placement, { drains, has_hidden_namespaces: hasHidden }) {
     const { kind, name } = this.#subject;
-    const mayMove = kind === "shard" && isMovable(body);
-    const targets = mayMove ? placement?.executors.filter((one) => one.may_receive && one.executor !== body.executor) ?? [] : [];
+    const targets = kind === "shard" ? moveTargets(body, placement) : [];
+    const mayMove = targets.length > 0;
     // An executor that can no longer take the shard leaves the list, and so the command.
     if (!targets.some((one) => one.executor === this.#entered.target)) this.#entered.target = "";
-    const context = { endpoint: this.#api.endpoint, namespace: this.#address.namespace, ...this.#entered };
+    const context = {
+      endpoint: this.#api.endpoint, namespace: this.#address.namespace, seesAll: hasHidden === false, mayMove, ...this.#entered,
+    };
     const offers = {
       shard: () => shardCommands(body, context),
-      executor: () => executorCommands(body, drains, context),
+      executor: () => executorCommands(body, drains, context, placement?.executors),
       job: () => jobCommands(name, context),
     }[kind]();
     return el("section", { id: "detail-commands" }, el("h3", {}, "Commands"),

@@ -22,7 +22,7 @@ export function showDrains(body, context) {
     setTextWithCode(warnings, adaptCommands(drain.warnings.join(" · "), context.endpoint));
     setVisible(warnings, drain.warnings.length > 0);
     setText(reason, describeOrder(drain));
-    patchChildren(commands, endCommands("drain", drain.target, context).map(renderOffer));
+    patchChildren(commands, endCommands("drain", drain.target, { ...context, seesAll: !body.has_hidden_namespaces }).map(renderOffer));
   }, (drain) => drain.id);
 }
 

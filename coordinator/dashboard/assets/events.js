@@ -48,10 +48,17 @@ export function formatRoute(event) {
   return `${from || (event.kind === "shards_placed" ? "unassigned" : "")} → ${event.target}`.trim();
 }
 
+// The `detail` of a finished handoff is the state in which it left the shard.
+const OUTCOMES = { owned: "", vacant: "now unassigned", parked: "now parked", retired: "now deleted" };
+
+function formatDetail({ kind, shard, detail }) {
+  if (kind === "handoff_finished") return OUTCOMES[detail] ?? detail;
+  return WITH_ID.has(kind) && shard === null ? "" : detail;
+}
+
 /** An event's cause, reason and author. */
 export function formatWhy(event) {
-  const detail = WITH_ID.has(event.kind) && event.shard === null ? "" : event.detail;
-  const reason = [event.cause && formatEventWord(event.cause), event.reason, detail].filter(Boolean).join(" — ");
+  const reason = [event.cause && formatEventWord(event.cause), event.reason, formatDetail(event)].filter(Boolean).join(" — ");
   return [reason, event.by && `by ${event.by}`].filter(Boolean).join(" · ");
 }
 

@@ -2,6 +2,7 @@
 
 import { isFailover } from "./events.js";
 import { fleetUnit } from "./format.js";
+import { pointAtOwners } from "./owners.js";
 
 const POINTS_KEPT = 4000; // 12 h at one per minute, 1 h at one per 5 s, and live points
 const HISTORY_MS = 13 * 3600000;
@@ -14,7 +15,7 @@ export class LoadHistory {
 
   addSeries({ points, shard_counts: counts, crashes }) {
     this.#crashes = crashes.map((crash) => ({ ...crash, ms: Date.parse(crash.at) }));
-    addPoints(this.#loads, points);
+    addPoints(this.#loads, points.map(pointAtOwners));
     addPoints(this.#counts, counts);
   }
 

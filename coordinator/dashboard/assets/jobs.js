@@ -14,7 +14,7 @@ function createRow(open) {
   const row = blankRow("name", "", "number", "number", "number", "number", "why");
   const createNote = () => el("div", {}, link("shard", open), el("span"));
   row.firstChild.append(link("job", open));
-  row.lastChild.append(createNote(), createNote());
+  row.lastChild.append(createNote(), createNote(), createNote());
   return row;
 }
 
@@ -29,11 +29,12 @@ function updateRow(row, job) {
   late.classList.toggle("bad", job.late > 0);
   failing.classList.toggle("bad", job.failing > 0);
   showNote(notes.firstChild, job.longest_run, (run) => ` has run for ${formatDuration(run.running_s)}`);
+  showNote(notes.children[1], job.longest_wait, (wait) => ` is ${formatDuration(wait.late_s)} late`);
   showNote(notes.lastChild, job.last_failure, (failure) => ` failed: ${failure.last_error}`);
 }
 
 function showNote(note, shard, describe) {
-  setVisible(note, shard !== null);
+  setVisible(note, Boolean(shard));
   setText(note.firstChild, shard?.key ?? "");
   setText(note.lastChild, shard ? describe(shard) : "");
 }

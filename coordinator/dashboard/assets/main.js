@@ -1,7 +1,7 @@
 // Entry point. Tells the feed what the address selects, and draws each view from the readings.
 
 import { Address } from "./address.js";
-import { Api, UnreachableError } from "./api.js";
+import { Api } from "./api.js";
 import { Chart } from "./chart.js";
 import { asCounts, hasLoads } from "./counts.js";
 import { Dialog } from "./dialog.js";
@@ -182,9 +182,10 @@ function drawStatus() {
   setVisible(byId("sign-in"), signedOut !== null);
   setVisible(byId("sign-out"), api.hasToken);
   byId("fleet").classList.toggle("stale", staleness !== null);
+  const isCurrent = !error && readings.sinceRequestMs("cluster") <= LIVE_MS;
   byId("nodes-card").classList.toggle("stale", Boolean(error) || readings.ageMs("cluster") > LIVE_MS);
-  showLeader(cluster, error instanceof UnreachableError, api);
-  showNodes(cluster, state.reports, api);
+  showLeader(cluster, isCurrent, api);
+  showNodes(cluster, state.reports, isCurrent, api);
   showLastMove(readings.body("events"), Date.now() + state.clockOffsetMs);
   showCardAges(readings);
   dialog.showStatus();
@@ -210,7 +211,7 @@ function askForToken(error) {
 function signOut() {
   state.signedOut = "";
   forgetAll();
-  address.selectNamespace("", { isDefault: true });
+  address.forget();
   for (const id of ["find-key", "executors-filter"]) byId(id).value = "";
   byId("sign-in").focus();
 }
@@ -234,6 +235,11 @@ function signIn(token) {
 // Startup
 
 for (const id of ["sign-in", "empty-sign-in"]) byId(id).addEventListener("click", () => login.ask());
+// Following the link would replace the address, and with it the namespace.
+byId("skip").addEventListener("click", (event) => {
+  event.preventDefault();
+  byId("content").focus();
+});
 byId("sign-out").addEventListener("click", signOut);
 byId("namespace").addEventListener("change", (event) => address.selectNamespace(event.target.value));
 byId("chart-older").addEventListener("click", () => feed.loadOlderEvents());

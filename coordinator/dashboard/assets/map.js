@@ -52,7 +52,7 @@ export class PlacementMap {
     const byUse = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
     const describe = ({ executor, utilisation }) => `${executor} at ${format(utilisation)}`;
     const summary = placement.executors.length === 0
-      ? "No executor has joined."
+      ? "No executor is running."
       : `${formatCount(placement.executors.length, "executor")}, ${hasPools(placement) ? "by pool and " : ""}hottest first: ` +
         `${describe(byUse[0])}, ${describe(byUse.at(-1))}. Arrow keys select a shard ` +
         "and Enter opens it. The Executors table has the same data.";
@@ -113,7 +113,7 @@ export class PlacementMap {
       ctx.fillStyle = palette.quiet;
       ctx.font = "14px system-ui, sans-serif";
       ctx.textAlign = "center";
-      ctx.fillText("No executor has joined.", width / 2, HEIGHT / 2);
+      ctx.fillText("No executor is running.", width / 2, HEIGHT / 2);
     } else {
       for (const [pool, { first, count, mean }] of this.#groups) {
         const [left, right] = [first * step, (first + count) * step - gap];

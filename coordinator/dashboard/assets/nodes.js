@@ -37,29 +37,33 @@ export function faultsOf(name, reports) {
   ].filter(Boolean);
 }
 
-export function showNodes(cluster, reports, api) {
+/** Unless `isCurrent`, only the names and addresses in `cluster` are still known to hold. */
+export function showNodes(cluster, reports, isCurrent, api) {
   const nodes = cluster?.nodes ?? [];
   const advertisedUrl = nodes.find((node) => node.node === cluster.node)?.api;
   const isAlone = advertisedUrl && nodes.length > 1 && !nodes.some((node) => node.api === PAGE_URL);
   setVisible(byId("nodes-card"), nodes.length > 0);
   setText(byId("advice"), isAlone ? `Open this page at ${advertisedUrl} to let it check the other nodes and fail over.` : "");
   renderList(byId("nodes"), nodes, createRow, (row, node) => {
-    const isCurrent = node.node === cluster.node;
-    const isLost = !node.is_reachable || (node.api !== null && api.isLost(node.api) && !isCurrent);
+    const isConnected = isCurrent && node.node === cluster.node;
+    const isLost = (isCurrent && !node.is_reachable) || (node.api !== null && api.isLost(node.api) && !isConnected);
+    const state = isLost ? "unreachable" : isCurrent ? node.role : "unknown";
     const [name, role, contact, storage, dashboard, health] = row.cells;
     row.dataset.node = node.node;
-    setText(name, node.node + (isCurrent ? " (connected)" : ""));
-    setText(role.firstChild, isLost ? "unreachable" : node.role);
-    role.firstChild.className = `badge ${isLost ? "lost" : node.role}`;
-    setText(contact, isCurrent ? "–" : node.last_heard_age_s === null ? "never" : formatAge(node.last_heard_age_s));
+    setText(name, node.node + (isConnected ? " (connected)" : ""));
+    setText(role.firstChild, state);
+    role.firstChild.className = `badge ${isLost ? "lost" : state}`;
+    const heard = node.last_heard_age_s === null ? "never" : formatAge(node.last_heard_age_s);
+    setText(contact, isCurrent && !isConnected ? heard : "–");
     setText(storage, reports.get(node.node)?.storage ?? "–");
     const link = dashboard.firstChild;
     setText(link, node.api ?? "unknown");
     if (node.api && /^https?:\/\//.test(node.api)) link.setAttribute("href", `${node.api}/${location.hash}`);
     else link.removeAttribute("href");
-    const faults = faultsOf(node.node, reports);
-    const lines = faults.length > 0 ? faults : [reports.has(node.node) && !isLost ? "no faults" : "unknown"];
-    renderList(health, [...lines, ...reports.get(node.node)?.notices ?? []], () => el("div"), setText);
+    const report = isCurrent && !isLost ? reports.get(node.node) : null;
+    const faults = faultsOf(node.node, reports).map((fault) => (isCurrent ? fault : `last known: ${fault}`));
+    const lines = faults.length > 0 ? faults : [report ? "no faults" : "unknown"];
+    renderList(health, [...lines, ...report?.notices ?? []], () => el("div"), setText);
     health.classList.toggle("bad", faults.length > 0);
   }, (node) => node.node);
 }

@@ -1,11 +1,32 @@
 // The API counts a shard at its next owner from the start of its handoff, as the balancer does. The
 // owner may run it for minutes after that, so the page shows it there.
 
-/** The placement with each shard at its present owner. */
+/** The placement with each shard at its present owner, also in the figures of the whole fleet. */
 export function atOwners(placement) {
+  const executors = placement.executors.map((executor) => ({ ...executor, ...executor.owned }));
   return {
     ...placement,
-    executors: placement.executors.map((executor) => ({ ...executor, ...executor.owned })),
+    // As in the API, an empty executor that may get no shards is not the coldest.
+    ...fleetFigures(executors.filter((executor) => executor.may_receive || executor.load > 0)),
+    executors,
     heaviest: placement.heaviest.map((shard) => ({ ...shard, executor: shard.owner ?? shard.executor })),
+  };
+}
+
+/** A point of the series with each shard at the owner that it had then. */
+export const pointAtOwners = (point) => ({ ...point, ...point.owned });
+
+/** The hottest, mean and coldest utilisation of these executors, and the spread, which is weighted by capacity. */
+export function fleetFigures(executors) {
+  const sum = (termOf) => executors.reduce((total, executor) => total + termOf(executor), 0);
+  const capacity = sum((executor) => executor.capacity) || 1;
+  const mean = sum((executor) => executor.load) / capacity;
+  const deviation = Math.sqrt(sum((executor) => executor.capacity * (executor.utilisation - mean) ** 2) / capacity);
+  const ranked = executors.toSorted((a, b) => b.utilisation - a.utilisation);
+  const [hottest, coldest] = [ranked[0], ranked.at(-1)];
+  return {
+    mean, spread: deviation / (mean || 1),
+    hottest: hottest?.utilisation ?? 0, hottest_executor: hottest?.executor,
+    coldest: coldest?.utilisation ?? 0, coldest_executor: coldest?.executor,
   };
 }

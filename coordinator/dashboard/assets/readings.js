@@ -40,6 +40,11 @@ export class Readings {
     return times.length > 0 ? Math.abs(Date.now() - Math.min(...times)) : null; // the clock can be set back
   }
 
+  /** The time since the request for the topic's body. What a node says of itself is no older, even without a leader. */
+  sinceRequestMs(topic) {
+    return Math.abs(Date.now() - (this.get(topic).sentAtMs ?? -Infinity));
+  }
+
   delete(...topics) {
     for (const topic of topics) this.#byTopic.delete(topic);
   }

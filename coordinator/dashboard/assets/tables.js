@@ -79,7 +79,7 @@ export class ExecutorsTable {
     byId("executors-previous").disabled = this.#page === 0;
     byId("executors-next").disabled = this.#page === pages - 1;
     setVisible(byId("executors-none"), this.#rows !== null && matches.length === 0);
-    setText(byId("executors-none"), this.#rows?.length ? "No executor matches the filter." : "No executor has joined.");
+    setText(byId("executors-none"), this.#rows?.length ? "No executor matches the filter." : "No executor is running.");
   }
 
   #createRow() {
@@ -217,8 +217,9 @@ export function showPlan(plan, placement, absence) {
     ` The ${plan.by === "count" ? "highest shard count" : "hottest executor"} would go ` +
     `from ${format(plan.before.hottest)} to ${format(plan.after.hottest)}, ` +
     `the spread from ${formatPercent(plan.before.spread)} to ${formatPercent(plan.after.spread)}.`;
+  const start = placement?.in_flight ? ", once the moves under way have finished" : "";
   setText(byId("plan-text"),
-    `Preview: ${formatCount(plan.moves, "move")}. Planning stops because ${plan.stopped_why}.${effect}` +
+    `Preview: ${formatCount(plan.moves, "move")}${start}. Planning stops because ${plan.stopped_why}.${effect}` +
     `${plan.blocked_why ? ` Blocked: ${plan.blocked_why}.` : ""}`);
   renderList(byId("plan"), plan.moved.slice(0, 10), () => blankRow("name", "name", "number", "why"), (row, move) => {
     setText(row.cells[0], move.key);

@@ -13,11 +13,12 @@ function clearTiles(...names) {
   }
 }
 
-export function showLeader(cluster, isDisconnected, api) {
+export function showLeader(cluster, isCurrent, api) {
   if (!cluster) return clearTiles("leader");
   const reachable = cluster.nodes.filter((node) => node.is_reachable && !api.isLost(node.api)).length;
-  setText(byId("tile-leader"), isDisconnected ? "unknown" : cluster.leader ?? "no leader");
-  setText(byId("tile-leader-more"), `term ${cluster.term}, ${reachable} of ${cluster.nodes.length} nodes reachable`);
+  setText(byId("tile-leader"), isCurrent ? cluster.leader ?? "no leader" : "unknown");
+  setText(byId("tile-leader-more"),
+    isCurrent ? `term ${cluster.term}, ${reachable} of ${cluster.nodes.length} nodes reachable` : "no current status");
 }
 
 export function showTiles(placement) {
@@ -30,7 +31,7 @@ export function showTiles(placement) {
   const statusCounts = new Map();
   for (const status of all.map(displayStatus)) statusCounts.set(status, (statusCounts.get(status) ?? 0) + 1);
   setText(byId("tile-executors"), formatInteger(all.length));
-  setText(byId("tile-executors-more"), all.length === 0 ? "none has joined"
+  setText(byId("tile-executors-more"), all.length === 0 ? "none is running"
     : [...statusCounts].map(([name, number]) => `${formatInteger(number)} ${humanize(name)}`).join(", "));
   setText(byId("tile-shards"), formatInteger(placement.shards));
   const waiting = placement.pools.reduce((sum, pool) => sum + pool.waiting, 0);
