@@ -250,12 +250,18 @@ def build_components(
         recorded = RecordedLoad(
             sources.recorder, profile.namespace, profile.capacity, sources.cpu_limit
         )
+
+    def may_confirm_stops() -> bool:
+        """After a lost lease, a confirmation could reach a cluster that has lost later runs."""
+        return heartbeats.response.accepts_clean_stops and runner.state is not LeaseState.LOST
+
     loads = LoadSampler(sources.loads)
     acks = AckSender(
         profile,
         connection,
         incarnation=incarnation,
         idle_timeout_s=timeout_of_failing_key,
+        may_confirm=may_confirm_stops,
         rng=rng,
         on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
     )

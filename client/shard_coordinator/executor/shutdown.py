@@ -31,7 +31,7 @@ _HEAD_START_S: Final = 0.5
 _WARMUP_STALL_S: Final = 3.0
 # The fraction of the timeout after which only saving the most recently used shards matters.
 _HURRY_SHARE: Final = 0.5
-_REPORT_TIMEOUT_S: Final = 2.0  # for reporting the failed stops and the interrupted work
+_REPORT_TIMEOUT_S: Final = 2.0  # for reporting how the stops have ended
 _KEYS_PER_LOG_RECORD: Final = 100
 # How long to wait for a `leaving` heartbeat to be acknowledged. Allows a second attempt.
 _ANNOUNCE_TIMEOUT_S: Final = 3.0
@@ -110,6 +110,8 @@ class GracefulShutdown:
             async with asyncio.timeout(_REPORT_TIMEOUT_S):
                 await self._components.acks.flush_failed_stops()
                 await self._report_interruptions()
+                if runner.state is LeaseState.CONNECTED and not self._has_failed.is_set():
+                    await self._components.acks.flush_clean_stops()
 
     async def _report_interruptions(self) -> None:
         runner, heartbeats = self._components.runner, self._components.heartbeats

@@ -219,6 +219,7 @@ class Activity:
         "holds_messages",
         "is_kept",
         "is_limited",
+        "is_stop_unclean",
         "is_wanted",
         "last_worker",
         "on_begin",
@@ -243,6 +244,8 @@ class Activity:
         """Whether an exit has no time left for new requests."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
+        self.is_stop_unclean = False
+        """Whether work was cut or left running, or state may be lost. It is never cleared."""
         self.holds_messages = False
         """Whether a stop holds the further messages of its WebSockets, so that new ones wait."""
         self.blocks_done, self.block_done_at = 0, -math.inf

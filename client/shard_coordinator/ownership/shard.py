@@ -122,6 +122,7 @@ class HandleState:
         "is_granted",
         "is_started",
         "key",
+        "last_stop_was_clean",
         "lease",
         "memory",
         "meter",
@@ -142,6 +143,7 @@ class HandleState:
         self.ends_at = math.inf  # finite once lease renewals no longer cover this shard
         self.end_cause = LEASE_ENDED  # what has set `ends_at`
         self.was_prepared = False
+        self.last_stop_was_clean = False
         self.meter = LoadMeter(now)
         self.memory: int | None = None
         self.refuse_memory: Callable[[], object] | None = None  # set if the kit measures `memory`
@@ -187,6 +189,17 @@ class Shard:
         It can increase while the shard runs, so read it for each write.
         """
         return self._state.epoch
+
+    @property
+    def last_stop_was_clean(self) -> bool:
+        """Whether the shard's last owner has confirmed a stop without an error.
+
+        If not, recover in the shard's start: that owner may have left work unfinished. It is false
+        in any doubt, such as after a crash, a lost lease or interrupted work. It is also false for
+        a new key, for one that has ended and is created again, when the shard's code restarts on
+        this executor, and in `on_prepare`.
+        """
+        return self._state.last_stop_was_clean
 
     @property
     def lease_left_s(self) -> float:

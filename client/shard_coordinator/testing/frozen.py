@@ -130,11 +130,18 @@ class LoneShard(Shard):
 
     __slots__ = ("_is_asked",)
 
-    def __init__(self, key: Key, *, namespace: str = "test", epoch: int = 1) -> None:
+    def __init__(
+        self,
+        key: Key,
+        *,
+        namespace: str = "test",
+        epoch: int = 1,
+        last_stop_was_clean: bool = False,
+    ) -> None:
         now, lease = lease_now_s(), Lease()
         lease.renew(now, _FOREVER_S, _FOREVER_S)
         state = HandleState(key_text(key), epoch, lease, now)
-        state.is_granted = True
+        state.is_granted, state.last_stop_was_clean = True, last_stop_was_clean
         super().__init__(namespace, state, lease_now_s)
         self._is_asked = False
 

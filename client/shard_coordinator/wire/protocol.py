@@ -224,6 +224,7 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     idle: list[EpochRef] = []  # running shards to retire
     finished: list[EpochRef] = []
     failed_stops: list[FailedStop] = []
+    clean_stops: list[EpochRef] = []  # runs that have stopped in time and without an error
     is_early: bool = False  # `idle` ends for lack of room
     only_new: bool = False  # of `idle`, only the shards in their first assignment end
 
@@ -300,6 +301,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
     accepts_unused: bool = False  # a leader without it is too old for this kit
+    accepts_clean_stops: bool = False  # false until every node has been upgraded
     wants_idle_offers: bool = False  # the executor has a limit on its shards
     needs_room: bool = False  # another shard waits for a place
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
@@ -314,6 +316,7 @@ class Assignment(Struct, frozen=True):
     epoch: int
     state: Literal["run", "prepare", "release"]
     cause: str = ""  # of a release: "balance", "end", or nothing for a required move
+    last_stop_was_clean: bool = False  # only for the first start of this epoch
 
 
 class AssignmentsAnswer(Struct, frozen=True):

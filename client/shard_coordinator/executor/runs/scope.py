@@ -353,6 +353,8 @@ class Scope[M: Member]:
         finally:
             self.ending, self._shard.activity.has_only_threads = Ending.COMPLETE, False
             self._alarm.set(NEVER)
+        if any(map(self._is_awaited, self._thread_calls.copy().values())):
+            self._shard.activity.is_stop_unclean = True  # it runs beside the next owner
         if self._survivors is not None:
             for survivor in list(self._members) or self._open_generators():
                 self._survivors.add(self._shard, survivor, name_of(survivor))

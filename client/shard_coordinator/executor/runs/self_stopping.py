@@ -229,6 +229,7 @@ class SelfStoppingScope(TaskScope[Member]):
         self.end()
         if not self._is_interruption_reported:
             self.knows_of_stop = self._is_interruption_reported = True
+            self.activity.is_stop_unclean = True
             template = "work_interrupted_by_shard_stop what=%r shard=%r hint=%s"
             is_lease_ending = self._clock() >= self._deadlines().save_at
             hint = why_lease_ends(self._shard) if is_lease_ending else _ADVICE

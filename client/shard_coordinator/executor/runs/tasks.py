@@ -123,6 +123,8 @@ class TaskRun(Run):
         try:
             if self._shard.may_act():
                 await self._call()
+            else:
+                self._shard.activity.is_stop_unclean = True  # it had no chance to recover
         except asyncio.CancelledError:
             reason = "the task was cancelled, but not by the executor"
         except Exception as error:  # noqa: BLE001 - user code

@@ -183,6 +183,7 @@ class AssignmentPoller:
             raise errors.BadAnswer(str(error)) from error
         entries = {entry.key: (entry.epoch, entry.state) for entry in response.assignments}
         causes = {entry.key: entry.cause for entry in response.assignments if entry.cause}
+        clean = frozenset(entry.key for entry in response.assignments if entry.last_stop_was_clean)
         delta = None
         if response.removed is not None:
             if base is None:
@@ -190,11 +191,12 @@ class AssignmentPoller:
             delta = Delta(base.cursor, (*entries, *response.removed))
             changed = set(delta.keys)
             causes |= {key: cause for key, cause in base.causes.items() if key not in changed}
+            clean |= base.after_clean_stop - changed
             entries = base.entries | entries  # after a removal, `{**a, **b}` is ten times slower
             for key in response.removed:
                 entries.pop(key, None)
         self._runner.observe_lease()
-        self._runner.feed(SetArrived(AssignmentSet(cursor, entries, causes), delta))
+        self._runner.feed(SetArrived(AssignmentSet(cursor, entries, causes, clean), delta))
         if self._runner.reconciler.cursor == cursor:
             self._stale_responses = 0
             self._on_assigned(_newly_owned(response, base))
@@ -245,6 +247,7 @@ class AckSender:
         *,
         incarnation: Callable[[], str],
         idle_timeout_s: Callable[[str, int], float | None],
+        may_confirm: Callable[[], bool],
         rng: random.Random,
         on_closed: Callable[[], object],
     ) -> None:
@@ -259,17 +262,25 @@ class AckSender:
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
         # failed stop precedes its release, so whoever waits for the release sees the failure.
         self._pending: dict[tuple[Outcome | str, str], Acknowledge | FailedStop] = {}
+        self._may_confirm: Final = may_confirm
+        # Kept apart, so that each goes with its release, and does not take another's place.
+        self._clean_stops: Final[dict[str, Acknowledge]] = {}
         self._rejected_at: float | None = None  # when a proxy first rejected the current batch
+        self._failures = 0  # of the requests since the last successful one
         self._has_pending: Final = asyncio.Event()
         self._has_reported: Final = asyncio.Event()
 
     def add(self, ack: Acknowledge | FailedStop) -> None:
         """Queue an acknowledgement or a failed stop."""
-        self._pending[_slot(ack)] = ack
+        if isinstance(ack, Acknowledge) and ack.outcome is Outcome.STOPPED_CLEANLY:
+            self._clean_stops[ack.key] = ack
+        else:
+            self._pending[_slot(ack)] = ack
         self._has_pending.set()
 
     def clear(self) -> None:
         """Discard the acknowledgements of a closed incarnation. Its failed stops are still sent."""
+        self._clean_stops.clear()
         self._drop([ack for ack in self._pending.values() if isinstance(ack, Acknowledge)])
 
     async def flush_failed_stops(self) -> None:
@@ -278,15 +289,20 @@ class AckSender:
             self._has_reported.clear()
             await self._has_reported.wait()
 
+    async def flush_clean_stops(self) -> None:
+        """Wait until the clean stops have been confirmed, unless a request fails."""
+        while self._clean_stops and not self._failures:
+            self._has_reported.clear()
+            await self._has_reported.wait()
+
     async def run(self) -> None:
         """Send queued acknowledgements until cancelled."""
-        failures = 0
         while True:
-            if not self._pending:
+            if not (batch := self._next_batch()):
+                self._has_reported.set()
                 self._has_pending.clear()
                 await self._has_pending.wait()
                 continue
-            batch = [*islice(self._pending.values(), ACKS_MAX)]
             try:
                 await self._send(batch)
             except errors.IncarnationClosed:
@@ -299,13 +315,22 @@ class AckSender:
                     _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
                     self._drop(batch)
                     continue
-                failures += 1
+                self._failures += 1
+                self._has_reported.set()
                 _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
-                wait_s = full_jitter_s(failures, self._rng, cap_s=1.0)
+                wait_s = full_jitter_s(self._failures, self._rng, cap_s=1.0)
                 await asyncio.sleep(max(wait_s, min(error.retry_after_s or 0.0, 1.0)))
             else:
-                failures = 0
+                self._failures = 0
                 self._drop(batch)
+
+    def _next_batch(self) -> list[Acknowledge | FailedStop]:
+        batch = [*islice(self._pending.values(), ACKS_MAX)]
+        if not self._may_confirm():
+            self._clean_stops.clear()
+        keys = [ack.key for ack in batch if ack.key in self._clean_stops]
+        keys += islice(self._clean_stops, ACKS_MAX - len(batch))
+        return batch + [self._clean_stops[key] for key in dict.fromkeys(keys)]
 
     def _should_retry(self, error: errors.ShardCoordinatorError) -> bool:
         """A proxy may reject one batch for its size or text, which must not hold up later ones.
@@ -331,6 +356,7 @@ class AckSender:
             prepared=refs(Outcome.PREPARED),
             failed=[self._failed_start(ack) for ack in steps if ack.outcome is Outcome.FAILED],
             failed_stops=failed_stops,
+            clean_stops=refs(Outcome.STOPPED_CLEANLY),
         )
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
@@ -344,6 +370,8 @@ class AckSender:
         for ack in batch:
             if self._pending.get(_slot(ack)) == ack:
                 del self._pending[_slot(ack)]
+            elif self._clean_stops.get(ack.key) == ack:
+                del self._clean_stops[ack.key]
         self._rejected_at = None
         self._has_reported.set()
 

@@ -20,6 +20,7 @@ class AssignmentSet:
     cursor: Cursor
     entries: dict[str, tuple[int, DesiredState]]  # key -> (epoch, desired state)
     causes: Mapping[str, str] = field(default_factory=dict)  # of the releases that have one
+    after_clean_stop: frozenset[str] = frozenset()  # the keys with `last_stop_was_clean`
 
     def runs(self, key: str, since: Cursor) -> bool:
         """Whether this set is newer than `since` and tells the executor to run the shard."""
@@ -81,6 +82,7 @@ class CallbackEnded:
     error: str | None = None
     was_begun: bool = True  # False if it was skipped while queued or, with `error`, cancelled
     fence_epoch: int = 0  # the store's epoch, if a `FencedOut` caused the error
+    is_clean: bool = False  # a stop has ended in time, and nothing was cut or lost
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,6 +184,7 @@ class Outcome(enum.Enum):
     RELEASED = "released"
     PREPARED = "prepared"
     FAILED = "failed"
+    STOPPED_CLEANLY = "clean_stops"  # it precedes the release, if there is one
 
 
 @dataclass(frozen=True, slots=True)

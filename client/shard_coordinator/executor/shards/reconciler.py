@@ -14,9 +14,10 @@ invariants hold for any order of events:
 - A shard that loses ownership while starting is stopped as soon as its start returns.
 - A shard that the coordinator gave up is acknowledged as failed only after its stop has ended.
 - A queued stop is dropped only if the shard was owned throughout, and now has a higher epoch.
+- A stop is confirmed as clean at most once, and only if its epoch can never start again.
 """
 
-from collections.abc import Callable, Collection, Container
+from collections.abc import Callable, Collection, Container, Iterable
 from typing import Final, assert_never
 
 from shard_coordinator.executor.shards import local_shard
@@ -79,6 +80,8 @@ class Reconciler:
         self._unsettled: Final[dict[str, None]] = {}
         self._changed: dict[str, None] = {}
         self._released: Final = ReleasedEpochs()
+        # By key, the assigned epoch whose `last_stop_was_clean` a start has used.
+        self._clean_starts: Final[dict[str, int]] = {}
 
     @property
     def cursor(self) -> Cursor | None:
@@ -173,6 +176,20 @@ class Reconciler:
         """Whether the start in progress follows a failed attempt."""
         return self._shards[key].failed_starts > 0
 
+    def take_clean_start(self, key: str) -> bool:
+        """Whether the start that now begins follows a clean stop.
+
+        The assignment goes on saying so after a failed start, a restart or a lost lease. The last
+        run is then this executor's own, so only the first start of an epoch counts.
+        """
+        epoch = self._shards[key].epoch
+        if self._assigned is None or key not in self._assigned.after_clean_stop:
+            return False
+        if self._assignment(key) != (epoch, "run") or self._clean_starts.get(key) == epoch:
+            return False
+        self._clean_starts[key] = epoch
+        return True
+
     def is_unwanted(self, key: str) -> bool:
         """Whether a shard would be stopped as soon as its start or prepare callback returns."""
         shard = self._shards[key]
@@ -227,7 +244,8 @@ class Reconciler:
             case RestartRequested(key):
                 return self._restart(key, now)
             case CallbackEnded(key, error):
-                return self._callback_ended(key, error, event.fence_epoch, now)
+                confirmation = self._confirm_stop(key) if event.is_clean else []
+                return confirmation + self._callback_ended(key, error, event.fence_epoch, now)
             case Leaving(stops_all):
                 self._is_leaving = True
                 self._stops_all = self._stops_all or stops_all
@@ -283,9 +301,16 @@ class Reconciler:
         self._withheld = {key: at for key, at in self._withheld.items() if at > revision}
         self._released.clear_last_held()
         if delta is None or delta.since != previous:
+            self._forget_clean_starts([*self._clean_starts])
             return self._converge_all(now, is_new_set=True)
+        self._forget_clean_starts(delta.keys)
         keys = self._unsettled | dict.fromkeys(delta.keys)
         return [action for key in keys for action in self._converge(key, now, is_new_set=True)]
+
+    def _forget_clean_starts(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            if self._assignment(key) is None:
+                self._clean_starts.pop(key, None)
 
     def _given_up(self, event: GivenUp, now: float) -> list[Action]:
         shard = self._shards.get(event.key)
@@ -337,6 +362,14 @@ class Reconciler:
                 actions += self._stopped(shard)
         # Also handle assignments that arrived while the shard was stopping.
         return actions + self._converge(key, now, is_new_set=is_finished)
+
+    def _confirm_stop(self, key: str) -> list[Action]:
+        shard = self._shards[key]
+        if not shard.was_started or shard.may_be_reassigned or shard.is_given_up:
+            return []
+        if not (self._is_leaving or self._assignment(key) == (shard.epoch, "release")):
+            return []  # it may start again, and the confirmation would then cover that run too
+        return [Acknowledge(Outcome.STOPPED_CLEANLY, key, shard.epoch)]
 
     def _ack_failed(self, shard: LocalShard) -> list[Action]:
         if shard.is_orphan or self._assigned is None:

@@ -433,7 +433,7 @@ class ShardRunner:
         exception: BaseException | None = None,
     ) -> None:
         """Tell the coordinator that the shard's state may not have been saved."""
-        text = redacted(error)
+        text, shard.activity.is_stop_unclean = redacted(error), True
         self._acknowledge(FailedStop(shard.key, shard.epoch, cause, text, fence_epoch(exception)))
 
     def holds(self, handle: Shard) -> bool:
@@ -631,7 +631,7 @@ class ShardRunner:
         epoch, began_at = self.reconciler.epoch(key), self._clock()
         shard = self._shards.get(key) or self._add(key, epoch)
         if is_start:
-            shard.grant(epoch, self.lease)
+            shard.grant(epoch, self.lease, follows_clean_stop=self.reconciler.take_clean_start(key))
         try:
             exception = await self._call(shard, is_start=is_start)
             error = None if exception is None else error_text(exception)
@@ -701,4 +701,4 @@ class ShardRunner:
         self.stops.finish(handle)
         self.failures.forget(handle)
         self._remove(shard.key)
-        self.feed(CallbackEnded(shard.key, error))
+        self.feed(CallbackEnded(shard.key, error, is_clean=shard.has_ended_cleanly()))

@@ -76,6 +76,7 @@ class ShardRun:
         self._failures: Final = failures
         self._clock: Final = handle.activity.clock
         self._run: Run | None = None  # the last one that has started
+        self._has_run_failed = False  # that run has
         self._started_at = NEVER
         self._restart: asyncio.Task[None] | None = None
         self._wait: WorkWait | None = None
@@ -93,10 +94,11 @@ class ShardRun:
 
     # Ownership
 
-    def grant(self, epoch: int, lease: Lease) -> None:
+    def grant(self, epoch: int, lease: Lease, *, follows_clean_stop: bool) -> None:
         """Let the shard act, from the beginning of its start."""
         self.adopt(epoch)
         self.state.lease, self.state.is_granted = lease, True
+        self.state.last_stop_was_clean = follows_clean_stop
 
     def adopt(self, epoch: int) -> None:
         """Continue under a higher epoch, which renewals cover again."""
@@ -137,10 +139,11 @@ class ShardRun:
         if (run := self._code.new_run(self.handle)) is None:
             return
         await run.start(lambda error: self._run_ended(run, error))
-        self._run, self._started_at = run, self._clock()
+        self._run, self._started_at, self._has_run_failed = run, self._clock(), False
 
     def _run_ended(self, run: Run, error: BaseException | None) -> None:
         shard = self.handle
+        self._has_run_failed |= error is not None
         if self.stage is Stage.STOPPING:
             if error is not None:
                 _log.info("run_failed_during_stop shard=%r error=%r", self.key, error_text(error))
@@ -167,6 +170,7 @@ class ShardRun:
             if self.handle.activity.is_stopping:  # until the coordinator retires it or declines to
                 delay_s = _RESTART_MIN_S
                 continue
+            self.state.last_stop_was_clean = False  # the last run was the one that has ended here
             try:
                 await self._start_run()
             except Exception as error:  # noqa: BLE001 - user code
@@ -270,6 +274,11 @@ class ShardRun:
                 self.interrupt_spared()
         elif self._code.on_stop is not None:  # the shard was only prepared
             await run_callback(self._code.on_stop, self.handle)
+
+    def has_ended_cleanly(self) -> bool:
+        """Whether the stop that has just returned leaves the next owner nothing to recover."""
+        has_failed = self._has_run_failed or self.handle.activity.is_stop_unclean
+        return not has_failed and self.handle.may_save()
 
     def abandon(self) -> list[asyncio.Task[None]]:
         """End without a stop, because the executor has ended. Return the tasks that are ending."""

@@ -197,11 +197,21 @@ class WorkWait:
             for block in self._activity.blocks_with_state().intersection(uses):
                 block.is_held = True
                 self._spared.add(block)
-        self._waits.interrupt(use for use in uses if use not in self._spared)
+        self._cancel(use for use in uses if use not in self._spared)
 
     def interrupt_spared(self) -> None:
         """Cancel the spared blocks that are still open."""
-        self._waits.interrupt(filter(self._activity.is_open, self._spared))
+        self._cancel(filter(self._activity.is_open, self._spared))
+
+    def _cancel(self, uses: Iterable[object]) -> None:
+        """Cancel and count these requests or blocks."""
+        for use in uses:
+            if isinstance(use, Use):
+                if use.loses_work_if_interrupted:
+                    self._activity.is_stop_unclean = True
+                    self._waits.interrupted += not use.is_counted
+                    use.is_counted = True
+                use.interrupt()
 
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
@@ -453,7 +463,7 @@ class WorkWait:
             if now >= interrupted_at:
                 self._interrupt(uses, has_lease=now < deadlines.save_at)
             elif now >= self._notice_by():
-                self._waits.interrupt(socket for socket in sockets if socket.has_missed_close)
+                self._cancel(socket for socket in sockets if socket.has_missed_close)
             next_at = interrupt_at if interrupted_at == NEVER else interrupted_at + CLEANUP_S
             wait_s = min(next_at - now, *(use.changes_in_s for use in uses))
             await activity.wait_for_change(uses, wait_s)
@@ -542,15 +552,6 @@ class WorkWaits:
     def forget(self, shard: Shard) -> None:
         """Drop a wait that has ended."""
         del self._waits[shard]
-
-    def interrupt(self, uses: Iterable[object]) -> None:
-        """Cancel and count these requests or blocks."""
-        for use in uses:
-            if isinstance(use, Use):
-                if use.loses_work_if_interrupted and not use.is_counted:
-                    use.is_counted = True
-                    self.interrupted += 1
-                use.interrupt()
 
     def busy(self, shards: Iterable[Shard], now: float) -> list[str]:
         """Return the keys of the shards that balancing should not choose."""
