@@ -54,7 +54,7 @@ async def test_litestar_removes_the_root_path_once(workers: WebWorkers, prefix, 
 async def test_a_replaced_value_never_arrives_as_the_default_of_the_lifespan(workers: WebWorkers):
     @contextlib.asynccontextmanager
     async def lifespan(_app):
-        yield {"language": "en", "user": "nobody", "pool": range(3)}
+        yield {"language": "en", "account": "nobody", "pool": range(3)}
 
     def build(options):
         app = FastAPI(lifespan=lifespan)
@@ -62,12 +62,12 @@ async def test_a_replaced_value_never_arrives_as_the_default_of_the_lifespan(wor
 
         @app.middleware("http")
         async def replace(request: Request, call_next):
-            request.state.language, request.state.user = "fr", range(1)
+            request.state.language, request.state.account = "fr", range(1)
             return await call_next(request)
 
         @app.get("/k/x")
         async def describe(request: Request):
-            names = "language", "user", "pool"
+            names = "language", "account", "pool"
             return [str(getattr(request.state, name, "missing")) for name in names]
 
         return app
@@ -111,7 +111,7 @@ async def serve_behind(workers, values, build_inner):
         app = ShardMiddleware(build_inner(), key="/k/{key}", **options)
 
         async def identify(scope, receive, send):
-            await app(scope | values, receive, send)
+            await app(scope | values if scope["type"] == "http" else scope, receive, send)
 
         return identify
 
@@ -134,12 +134,14 @@ async def test_a_handler_that_needs_a_lost_identity_fails(workers: WebWorkers, f
     [
         bool,
         lambda user: getattr(user, "is_authenticated", False),
+        lambda user: getattr(user, "suspended", False),
+        lambda user: hasattr(user, "banned_at"),
         lambda user: isinstance(user, SimpleUser),
         lambda user: user != "banned",
         lambda user: user in {"banned", "blocked"},
         lambda user: f"{user}",
     ],
-    ids=["bool", "getattr", "isinstance", "comparison", "hash", "text"],
+    ids=["bool", "getattr", "default", "hasattr", "isinstance", "comparison", "hash", "text"],
 )
 async def test_a_lost_user_does_not_pass_for_anonymous(workers: WebWorkers, use, caplog):
     app = responding_with(lambda scope: use(scope.get("user")))
@@ -148,15 +150,23 @@ async def test_a_lost_user_does_not_pass_for_anonymous(workers: WebWorkers, use,
     assert "put that middleware inside ShardMiddleware" in caplog.text
 
 
+@pytest.mark.parametrize("name", ["user", "auth", "session"])
+async def test_a_lost_identity_is_not_just_missing_from_the_state(workers, name, caplog):
+    app = responding_with(lambda scope: bool(getattr(Request(scope).state, name, None)))
+    await serve_behind(workers, {"state": {name: SimpleUser("ann")}}, lambda: app)
+    assert await statuses(workers) == [200, 500]
+    assert f"forwarded without its '{name}'" in caplog.text
+
+
 @pytest.mark.parametrize("is_lazy", [False, True])
 @pytest.mark.parametrize("name", ["user", "auth", "session"])
-def test_a_default_hides_a_lost_identity_except_where_it_decides_access(name, is_lazy):
+def test_a_default_hides_a_lost_identity_only_from_error_trackers(name, is_lazy):
     add_placeholders(scope := {"type": "websocket"}, {name: is_lazy})
-    for attribute in ("username", "id", "email", "issuer", "hash"):
+    for attribute in ("username", "id", "email"):
         assert getattr(scope[name], attribute, None) is None
         with pytest.raises(RuntimeError, match=f"without its '{name}'"):
             getattr(scope[name], attribute)
-    for attribute in ("is_anonymous", "isAdmin", "has_perm", "can_edit", "authenticated", "scopes"):
+    for attribute in ("is_anonymous", "has_perm", "scopes", "suspended", "role", "tenant_id"):
         with pytest.raises(RuntimeError, match=f"without its '{name}'"):
             getattr(scope[name], attribute, None)
 

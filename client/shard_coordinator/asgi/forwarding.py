@@ -23,6 +23,7 @@ from shard_coordinator.asgi.link.scope_identity import (
     NAMES,
     NOT_SENT,
     add_placeholders,
+    mark_unset,
     portable_identity,
 )
 from shard_coordinator.asgi.polls import ForwardedPoll
@@ -43,8 +44,7 @@ _STORED_KEY: Final = "shard_coordinator.key"
 _LONG_POLL: Final = "shard_coordinator.long_poll"
 _SESSION: Final = "shard_coordinator.session"
 _WAITED_S: Final = "shard_coordinator.waited_s"  # how much of `timeout_s` the request has used
-_CAN_WATCH: Final = "shard_coordinator.watch"  # without it, 0.18.0 asks for no disconnect
-_UNSET: Final = "shard_coordinator.unset"  # lifespan state that must not be used
+_UNSET: Final = "shard_coordinator.unset"  # names in the state whose values could not be sent
 _SCOPE_KEYS: Final = {
     RECORD,
     *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string"),
@@ -87,8 +87,8 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
         portable["path_params"] = plain_items(parameters.items())
     if scope.get("state") and (names := changed_state(scope, lifespan)):
         state = portable["state"] = plain_items((name, scope["state"][name]) for name in names)
-        # The lifespan's default, such as no user, would pass for the value that cannot be sent.
-        if unset := names.difference(state).intersection(lifespan.get("state", ())):
+        # The lifespan's default, or a missing user, would pass for the value that cannot be sent.
+        if unset := names.difference(state) & NAMES.union(lifespan.get("state", ())):
             portable[_UNSET] = list(unset)
     if may_exceed_limit(scope):
         portable[SENDER_LIMIT] = scope[CURRENT_LIMIT]
@@ -97,7 +97,7 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
 
 def _scope_for_link(portable: Scope) -> Scope:
     """Return a copy with plain keys in place of the record."""
-    record, sent = record_of(portable), {**portable, _CAN_WATCH: True}
+    record, sent = record_of(portable), {**portable}
     del sent[RECORD]
     if record.stored_key is not None:
         sent[_STORED_KEY] = record.stored_key
@@ -112,7 +112,6 @@ def _scope_for_link(portable: Scope) -> Scope:
 
 def _restore_record(scope: Scope) -> float:
     """Undo `_scope_for_link`, and return how long the request has already waited."""
-    scope.pop(_CAN_WATCH, None)
     scope[RECORD] = RequestRecord(
         stored_key=scope.pop(_STORED_KEY, None),
         is_declared_poll=scope.pop(_LONG_POLL, False),
@@ -319,7 +318,7 @@ class ForwardedRequest:
                 scope[name] = tuple(scope[name])
         scope["state"] = {**lifespan.get("state", {}), **scope.get("state", {})}
         for name in scope.pop(_UNSET, ()):
-            scope["state"].pop(name, None)
+            mark_unset(scope["state"], name)
         if NOT_SENT in scope:
             add_placeholders(scope, scope.pop(NOT_SENT))
         if "router" in lifespan and "type" not in lifespan:  # of the parent, if the app is mounted

@@ -1,19 +1,20 @@
 """Keeps a forwarded request from passing for anonymous when its `user` could not be sent.
 
-Middleware outside ours may set `user`, `auth` and `session` to objects of the worker that received
-the request. If they were just missing in the owner, `scope.get("user")` would find nobody. Refusing
-all such requests would break the programs that need them only in the key function, or on other
-routes. So the owner gets a placeholder, which fails at any use.
+Middleware outside ours may set `user`, `auth` and `session`, in the scope or in its state, to
+objects of the worker that received the request. If they were just missing in the owner,
+`scope.get("user")` would find nobody. Refusing all such requests would break the programs that need
+them only in the key function, or on other routes. So the owner gets a placeholder, which fails at
+any use.
 
 Error trackers look at each request's user, as in `getattr(user, "email", None)`, and must not fail
-the request. So a default can hide the error, except where it would decide who may do what.
+the request. So a default hides the error for the names that they read. Any other name may decide
+who may do what, as in `getattr(user, "suspended", False)`.
 """
 
-import re
 import sys
 from collections.abc import Mapping
 from functools import partial
-from typing import Final, NoReturn
+from typing import Any, Final, NoReturn
 
 from shard_coordinator.asgi.base.messages import Scope
 from shard_coordinator.asgi.link.portable import plain_items
@@ -22,10 +23,7 @@ NAMES: Final = frozenset({"user", "auth", "session"})
 # In the scope: those of `NAMES` that were not sent, and whether each is a lazy object of Django.
 NOT_SENT: Final = "shard_coordinator.not_sent"
 _DJANGO: Final = "django.utils.functional"
-# `isinstance` reads `__class__`, and `scopes` are Starlette's permissions.
-_DECIDES_ACCESS: Final = re.compile(
-    r"_?(is|has|can)[_A-Z].*|authenticated|anonymous|scopes|__class__"
-)
+_READ_BY_TRACKERS: Final = frozenset({"id", "username", "email"})
 
 
 def portable_identity(scope: Scope) -> Scope:
@@ -50,6 +48,14 @@ def add_placeholders(scope: Scope, not_sent: Mapping[str, bool]) -> None:
             scope[name] = sys.modules[_DJANGO].SimpleLazyObject(partial(_Placeholder, name))
 
 
+def mark_unset(state: dict[str, Any], name: str) -> None:
+    """Stand in for a value of the request's state that was not sent, or remove its default."""
+    if name in NAMES:
+        state[name] = _Placeholder(name)
+    else:
+        state.pop(name, None)
+
+
 class _NotForwardedError(AttributeError, RuntimeError):
     """An error that `getattr` and `hasattr` take for a missing attribute."""
 
@@ -68,7 +74,7 @@ class _Placeholder:
         return "<not forwarded>"
 
     def __getattribute__(self, attribute: str) -> NoReturn:
-        kind = RuntimeError if _DECIDES_ACCESS.fullmatch(attribute) else _NotForwardedError
+        kind = _NotForwardedError if attribute in _READ_BY_TRACKERS else RuntimeError
         raise kind(object.__getattribute__(self, "text"))
 
     def _fail(self, *_: object) -> NoReturn:
