@@ -340,8 +340,7 @@ class Activity:
             self.notify()
 
     def end_save(self, save: object) -> None:
-        """Like `end`, for a save that was registered with `begin`. See `note_state_change`."""
-        self.note_state_change()
+        """Like `end`, for a save that was registered with `begin`. It is no use of the shard."""
         del self._requests[save]
         self.notify()
 
@@ -434,7 +433,7 @@ class Activity:
             self.notify()
 
     def note_state_change(self) -> None:
-        """Record a change of a stored value, which is a use except for the idle timeout.
+        """Record a change of a stored value outside any use. Only the idle timeout ignores it.
 
         A task that changes the value may go on, so the shard should not end early. But it may go on
         for ever, as a game's clock does after the last player has left.

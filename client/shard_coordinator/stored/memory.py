@@ -33,11 +33,10 @@ class Memory:
 
     def __init__(self, backend: Backend, limits: Limits, health: HealthTracker) -> None:
         self.entries: Final[OrderedDict[Entry, _Slot]] = OrderedDict()  # least recently used first
-        self.saver: Final = Saver(
-            backend, limits, health, on_change=self._record_change, on_end=self.end
-        )
+        self.saver: Final = Saver(backend, limits, health, on_change=self.touch, on_end=self.end)
         self.blocks: Final[dict[object, Entry]] = {}
-        """The key of each `in_use` block. Any thread adds to it."""
+        """The key of each `in_use` block. Any thread adds to it. An entry is its own block if user
+        code has taken its value after the end of a use."""
         self._limits: Final = limits
         self._loop: Final = asyncio.get_running_loop()
         self._bytes = 0
@@ -75,10 +74,6 @@ class Memory:
             self._bytes += size - slot.size
             slot.used_at, slot.size = self._loop.time(), size
             self.entries.move_to_end(entry)
-
-    def _record_change(self, entry: Entry) -> None:
-        self.touch(entry)
-        entry.run.shard.activity.note_state_change()
 
     def was_used_since(self, entry: Entry, since: float) -> bool:
         """Whether an entry in memory has had a use, a block or a change since that time."""
@@ -134,7 +129,7 @@ class Memory:
             is_open = entry.run.shard.activity.is_open(block)
             self.revive_if_dropped(entry)
             if entry.phase is not Phase.ENDED:
-                self.saver.record_use(entry)
+                self.saver.record_use(entry, is_counted=block is not entry)
                 entry.numbers.expect_unawaited()
                 self.touch(entry)
             if entry.phase is Phase.ENDED or not is_open:

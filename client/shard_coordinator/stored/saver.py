@@ -75,8 +75,9 @@ class Saver:
         # The entries whose changes are looked for. `forget` removes an entry from each of these.
         self._due: Final[OrderedDict[Entry, float]] = OrderedDict()
         """When each entry's next snapshot is due, earliest first."""
-        self._used: Final[set[Entry]] = set()
-        """User code has had the value since its last snapshot, or had it during that snapshot."""
+        self._used: Final[dict[Entry, bool]] = {}
+        """User code has had the value since its last snapshot, or had it during that snapshot.
+        The flag says whether it last had it in a request or block, which the shard has counted."""
         self._postponed: Final[set[Entry]] = set()
         """A snapshot fell due during a write or a comparison. `resume` takes it afterwards."""
         self._invalid_since: Final[dict[Entry, float]] = {}
@@ -107,9 +108,9 @@ class Saver:
         if entry not in self._due:
             self._due[entry] = self._loop.time() + self._delay_s
 
-    def record_use(self, entry: Entry) -> None:
+    def record_use(self, entry: Entry, *, is_counted: bool = True) -> None:
         """Watch a key that user code has, also for changes that its snapshot would leave out."""
-        self._used.add(entry)
+        self._used[entry] = is_counted
         self.watch(entry)
 
     def is_watched(self, entry: Entry) -> bool:
@@ -143,7 +144,7 @@ class Saver:
     def forget(self, entry: Entry) -> None:
         """Stop saving an entry that was dropped or has ended, and tell those who wait."""
         self._due.pop(entry, None)
-        self._used.discard(entry)
+        self._used.pop(entry, None)
         self._postponed.discard(entry)
         self._invalid_since.pop(entry, None)
         self.unsaved.pop(entry, None)
@@ -331,6 +332,7 @@ class Saver:
                 self._postponed.add(entry)
             return
         self._postponed.discard(entry)
+        is_counted = self._used.get(entry, False)
         try:
             snapshot = entry.run.charges.call(self._snapshot, entry)
         except Exception as error:  # noqa: BLE001 - user data
@@ -358,6 +360,8 @@ class Saver:
                 self._unawaited_since.setdefault(entry, now)
             self.watch(entry)  # whatever changed it may continue
             self._on_change(entry)
+            if not is_counted:  # or the shard's idle time would begin again at the save
+                entry.run.shard.activity.note_state_change()
             if not is_queued:
                 self.queue.add(entry)
 
@@ -374,7 +378,7 @@ class Saver:
         elif entry in self._used:
             entry.codec.check_unchanged(entry.value, snapshot)
         if not entry.uses.is_running:
-            self._used.discard(entry)
+            self._used.pop(entry, None)
         return snapshot
 
     def _reject_value(self, entry: Entry, cause: Exception) -> None:

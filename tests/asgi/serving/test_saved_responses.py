@@ -378,3 +378,30 @@ async def test_litestar_passes_on_the_wait_and_its_failure(service, is_edited):
     reply = await service.call_app(litestar.Litestar([count], logging_config=None))
     expected = (503, {}) if is_edited else (201, {"k": 1})
     assert (reply.status, reply.saved[0], reply.error) == (*expected, None)
+
+
+@pytest.mark.parametrize("write_s", [WRITE_S, 1.5])
+async def test_a_save_does_not_restart_the_idle_time_of_its_shard(write_s):
+    async with service_of(respond_before_save=True) as service:
+        service.database.delay_s = write_s
+        await service.call(add)
+        await asyncio.sleep(4)
+        assert service.database.counts() == {"k": 1}
+        assert service.executor.owned("0").activity.idle_s == pytest.approx(4, abs=0.01)
+
+
+@pytest.mark.parametrize("asks_again", [False, True])
+async def test_a_shard_is_not_idle_while_a_task_keeps_changing_its_value(service, asks_again):
+    async def count(stored, value):
+        while True:
+            await asyncio.sleep(0.1)
+            (stored.value if asks_again else value)["count"] += 1
+
+    async def handler(request: Request):
+        tasks.append(asyncio.create_task(count(request.state.stored, request.state.shard_state)))
+
+    tasks = []
+    await service.call(handler)
+    await asyncio.sleep(10)
+    assert service.executor.owned("0").activity.idle_s < 1.5
+    tasks[0].cancel()
