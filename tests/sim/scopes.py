@@ -88,6 +88,7 @@ SYSTEM: Final = Scope(
     outcome_type=system.Outcome,
     totalled_fields=(
         "starts",
+        "clean_starts",
         "actions",
         "responses",
         "reads",

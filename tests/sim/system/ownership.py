@@ -36,6 +36,8 @@ class ShardRun:
     """Whether `on_start` has finished."""
     is_over: bool = False
     """Whether the last callback has finished."""
+    is_clean: bool = False
+    """Whether that was a stop which ended without an error, while the shard was still its own."""
     increments: int = 0
     """The shard's work, for `counters.py`: one per loop iteration in which it could act."""
     is_replaced: bool = False
@@ -54,6 +56,8 @@ class OwnershipChecker:
         """The number of calls of `on_start`, for the outcome of the run."""
         self.moves = 0
         """How many of those were on another executor than the shard's previous start."""
+        self.clean_starts = 0
+        """How many starts were told that the last stop was clean."""
         self.epochs_may_drop = False
         """Disables the epoch checks. Set for scripts that restore old copies of the nodes' disks
         or set clocks back, after which epochs keep rising only if an executor survives to report
@@ -72,6 +76,7 @@ class OwnershipChecker:
         self._fences: dict[str, int] = {}
         """The highest epoch at which any process acted, as a fencing store would record it."""
         self._last_owners: dict[str, str] = {}
+        self._last_runs: dict[str, ShardRun] = {}
 
     @property
     def digest(self) -> str:
@@ -106,6 +111,7 @@ class OwnershipChecker:
         self.starts += 1
         self._check_previous_runs(process, shard)
         self._check_start_epoch(process, key, epoch)
+        self._check_last_stop(process, shard)
         if self._last_owners.setdefault(key, executor) != executor:
             self.moves += 1
             self._last_owners[key] = executor
@@ -116,8 +122,18 @@ class OwnershipChecker:
             run = ShardRun(process, executor, shard)
             runs[run] = None
             self._runs_by_process.setdefault(process, {})[run] = None
-        run.is_over = False
+        run.is_over = run.is_clean = False
+        self._last_runs[key] = run
         return run
+
+    def _check_last_stop(self, process: Process, shard: Shard) -> None:
+        if not shard.last_stop_was_clean:
+            return
+        self.clean_starts += 1
+        last = self._last_runs.get(shard.key)
+        if last is None or not last.is_clean:
+            truth = "it has never run" if last is None else f"that on {last.process.name} was not"
+            self.fail(f"{process.name} is told of a clean stop of {shard.key}, but {truth}")
 
     def _check_previous_runs(self, process: Process, shard: Shard) -> None:
         key, epoch = shard.key, shard.epoch
@@ -148,6 +164,10 @@ class OwnershipChecker:
         """Record that `on_start` has finished."""
         run.is_started = True
         self.log(f"{run.process.name} runs {run.shard.key}")
+
+    def record_stopped(self, run: ShardRun) -> None:
+        """Record that a shard's stop code has ended without an error."""
+        run.is_clean = run.shard.may_save()
 
     def record_end(self, run: ShardRun) -> None:
         """Record that a shard's last callback is about to return."""

@@ -276,6 +276,7 @@ class ExecutorProgram(Program):
             with self.context.counters.saving(run):
                 await asyncio.sleep(self.context.save_s * rng.uniform(0.5, 1.0))
                 await self._simulate_callback(process, rng)
+            checker.record_stopped(run)
         finally:
             checker.record_end(run)
 

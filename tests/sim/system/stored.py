@@ -155,6 +155,7 @@ class StoredProgram(ExecutorProgram):
                 self._database.require_all_saved(shard, "after a stop")
                 self._database.counts["stops"] += 1
                 await self._simulate_callback(process, rng)
+            checker.record_stopped(run)
         finally:
             checker.record_end(run)
 

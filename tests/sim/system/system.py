@@ -89,6 +89,8 @@ class Outcome:
     """How often a shard started on another executor than before."""
     starts: int
     """The calls of `on_start`."""
+    clean_starts: int
+    """Those that were told of a clean stop."""
     actions: int
     """The operator's actions."""
     responses: int
@@ -292,6 +294,7 @@ class Scenario:
             responses=self.responses,
             reads=self.replicas.reads,
             comparisons=self.replicas.comparisons,
+            clean_starts=self.checker.clean_starts,
             saves=self.counters.saves,
             awaited_jobs=self.jobs.awaited,
             terms=self.convergence.highest_term(),

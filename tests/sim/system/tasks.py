@@ -178,6 +178,11 @@ class TaskProgram(CallbackProgram):
         try:
             await ExecutorProgram._start(self, process, shard, rng)
             await self._work(process, shard, rng)
+        except asyncio.CancelledError:
+            # That is how a task stops, even before its work has begun.
+            if (run := checker.run_of(process, shard)) is not None:
+                checker.record_stopped(run)
+            raise
         finally:
             if (run := checker.run_of(process, shard)) is not None:
                 checker.forget(run)

@@ -30,6 +30,7 @@ def test_a_sample_of_seeds_breaks_no_invariant():
     assert summary["crashes"] > 25
     assert summary["partitions"] > 14
     assert summary["moves"] > 50
+    assert summary["clean_starts"] > 30
     assert summary["actions"] > 50  # of the operator
     assert summary["responses"] > 2500  # HTTP responses that clients received
     assert summary["terms"] > 17  # Raft terms
