@@ -11,7 +11,18 @@ import threading
 import pytest
 
 from shard_coordinator import Executor, LeaseLost
+from shard_coordinator.executor.shards.events import (
+    Acknowledge,
+    CallbackEnded,
+    Closed,
+    GivenUp,
+    Leaving,
+    Lost,
+    Outcome,
+    RestartRequested,
+)
 from shard_coordinator.testing import LocalCluster, LoneShard
+from tests.client.executor.shards.reconciler_driver import assigned, driver_running, renewed
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
@@ -141,6 +152,14 @@ async def test_a_failed_overdue_or_interrupting_stop_is_not_clean(starts, kind, 
         assert not await starts.after_drain()
 
 
+async def test_a_stop_after_a_reported_failure_is_not_clean(starts):
+    async with starts.executor("a") as a:
+        await starts.first()
+        await report_failure(a.owned("k"))
+        await starts.cluster.advance(1)
+        assert not await starts.after_drain()
+
+
 async def test_a_stop_between_two_runs_of_a_failing_task_is_not_clean(starts):
     async with starts.executor("a", "task", code=fail):
         await starts.first()
@@ -238,6 +257,34 @@ async def test_a_key_that_has_ended_is_not_clean_when_it_is_created_again(starts
         await starts.cluster.until(lambda: not starts.cluster.owners())
         await router.lookup("k")
         assert not await starts.next_on("a")
+
+
+CLEAN = Outcome.STOPPED_CLEANLY
+RELEASE = assigned(revision=5, k=(7, "release"))
+STOPS = {
+    "release": ([RELEASE], True),
+    "exit": ([Leaving(stops_all=True)], True),
+    "restart": ([RestartRequested("k")], False),
+    "release of a later epoch": ([assigned(revision=5, k=(8, "release"))], False),
+    "release after a regained lease": ([Lost(), renewed(revision=4), RELEASE], False),
+    "overdue release": ([RELEASE, renewed(revision=6, overdue=["k"])], False),
+    "release of a failing task": ([GivenUp("k", 7, "it fails"), RELEASE], False),
+    "exit of a closed incarnation": ([Closed(), Leaving(stops_all=True)], False),
+}
+
+
+@pytest.mark.parametrize("name", STOPS)
+def test_only_a_stop_whose_epoch_cannot_start_again_is_confirmed(name):
+    events, is_confirmed = STOPS[name]
+    actions = driver_running("k", epoch=7).feed(*events, CallbackEnded("k", is_clean=True))
+    confirmations = [one for one in actions if getattr(one, "outcome", None) is CLEAN]
+    assert confirmations == [Acknowledge(CLEAN, "k", 7)] * is_confirmed
+
+
+def test_a_repeated_release_confirms_nothing():
+    driver = driver_running("k", epoch=7)
+    driver.feed(RELEASE, CallbackEnded("k", is_clean=True))
+    assert driver.feed(RELEASE) == [Acknowledge(Outcome.RELEASED, "k", 7)]
 
 
 def test_a_lone_shard_can_follow_a_clean_stop():
