@@ -128,6 +128,7 @@ def test_json_examples_match_their_schemas():
         AssignmentsResponse,
         HeartbeatRequest,
         AcksRequest,
+        AcksRequest,
         HeartbeatRequest,
         TrafficReport,
         HealthReport,
