@@ -2,6 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Collection, Sequence
+from itertools import product
 from typing import Final
 
 
@@ -37,16 +38,23 @@ class Waiters:
 
 async def wait_for_change(key: str, sources: Sequence[Waiters], timeout_s: float) -> None:
     """Return when any of the sources wakes the key, or after the timeout."""
+    await wait_for_any_change((key,), sources, timeout_s)
+
+
+async def wait_for_any_change(
+    keys: Collection[str], sources: Sequence[Waiters], timeout_s: float
+) -> None:
+    """Return when any of the sources wakes any of the distinct keys, or after the timeout."""
     loop = asyncio.get_running_loop()
     future: asyncio.Future[None] = loop.create_future()
     timer = loop.call_later(timeout_s, _resolve, future)
-    for source in sources:
+    for source, key in product(sources, keys):
         source.add(key, future)
     try:
         await future
     finally:
         timer.cancel()
-        for source in sources:
+        for source, key in product(sources, keys):
             source.remove(key, future)
 
 

@@ -458,19 +458,25 @@ def decoded_answer[T](call: Call[T], response: Response) -> T:
 def error_of(response: Response) -> errors.ShardCoordinatorError:
     """Convert an error response to an exception."""
     problem = proxies.problem_in(response.body)
-    request_id = problem.instance or response.request_id
-    detail = problem.detail or problem.title or f"HTTP status {response.status}"
-    if problem.reason == "incarnation_closed":
-        return errors.IncarnationClosed(
-            detail, cause=problem.cause, status=response.status, request_id=request_id
-        )
-    kind = errors.class_of(response.status, problem.reason)
     if response.status in proxies.GATEWAY_STATUSES and not problem.reason:
         return _proxy_error(response, "")
-    return kind(
+    return error_of_problem(problem, response.status, response)
+
+
+def error_of_problem(
+    problem: protocol.Problem, status: int, response: Response
+) -> errors.ShardCoordinatorError:
+    """Convert a problem to an exception. A successful response can have one for each key."""
+    request_id = problem.instance or response.request_id
+    detail = problem.detail or problem.title or f"HTTP status {status}"
+    if problem.reason == "incarnation_closed":
+        return errors.IncarnationClosed(
+            detail, cause=problem.cause, status=status, request_id=request_id
+        )
+    return errors.class_of(status, problem.reason)(
         detail,
         reason=problem.reason,
-        status=response.status,
+        status=status,
         request_id=request_id,
         retry_after_s=_retry_after_s(problem, response),
         errors=[(field.path, field.message) for field in problem.errors],

@@ -4,6 +4,7 @@ import asyncio
 import logging
 import math
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from itertools import islice
 from typing import Final
 
@@ -11,7 +12,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.network import calls
-from shard_coordinator.network.connection import Connection, decoded_answer
+from shard_coordinator.network.connection import Connection, decoded_answer, error_of_problem
 from shard_coordinator.wire.protocol import OwnerAnswer
 
 _log: Final = logging.getLogger("shard_coordinator.router")
@@ -47,6 +48,16 @@ class LookupBatcher:
             return owner or await alone()
         finally:
             self._in_progress -= 1
+
+    async def look_up_many(
+        self, keys: list[str], timeout_s: float
+    ) -> dict[str, OwnerAnswer | errors.ShardCoordinatorError]:
+        """Send one batch, with retries. Return the owner or the error of each key that it names."""
+        call = replace(calls.owners(self._namespace, keys), is_optional=True)
+        response = await self._connection.fetch(call, timeout_s=timeout_s)
+        body = decoded_answer(call, response)
+        missing = {one.key: error_of_problem(one, one.status, response) for one in body.missing}
+        return missing | {owner.key: owner for owner in body.owners}
 
     async def close(self) -> None:
         """Cancel the batch in progress."""

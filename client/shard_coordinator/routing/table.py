@@ -1,6 +1,7 @@
 """The router's in-memory table. One thread applies updates, and any thread may look up owners."""
 
 import threading
+from collections import defaultdict
 from collections.abc import KeysView, Mapping
 from dataclasses import dataclass
 from itertools import islice
@@ -65,6 +66,23 @@ class RoutingTable:
             key = optional_key_text(key)
         cached = self._cache.get(key)
         return self._build(key) if cached is None else cached
+
+    def group_by_address[V](
+        self, items: Mapping[str, V]
+    ) -> tuple[dict[str, dict[str, V]], dict[str, V]]:
+        """Return the items by their owner's address, and those whose key has no entry."""
+        groups = defaultdict[str, dict[str, V]](dict)
+        others = {}
+        cached = self._cache.get
+        for key, value in items.items():
+            owner = cached(key)
+            if owner is None and key in self._owners:
+                owner = self._build(key)
+            if owner is None:
+                others[key] = value
+            else:
+                groups[owner.address][key] = value
+        return groups, others
 
     def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""

@@ -374,12 +374,6 @@ class OwnerAnswer(Struct, frozen=True):
     cursor: str = ""
 
 
-class OwnersAnswer(Struct, frozen=True):
-    """The response to a lookup of several shards. It omits those without an owner."""
-
-    owners: list[OwnerAnswer]
-
-
 class RoutedExecutor(Struct, frozen=True):
     """An executor's entry in the routing table."""
 
@@ -429,6 +423,19 @@ class Problem(Struct, frozen=True):
     leader: str = ""
     retry_after_s: float | None = None
     errors: list[FieldProblem] = []
+
+
+class MissingOwner(Problem, frozen=True):
+    """The problem that a lookup of one shard would return."""
+
+    key: str = ""
+
+
+class OwnersAnswer(Struct, frozen=True):
+    """The response to a lookup of several shards."""
+
+    owners: list[OwnerAnswer]
+    missing: list[MissingOwner] = []
 
 
 def encoded(record: object) -> bytes:

@@ -378,6 +378,11 @@ class ShardRunner:
         handle.touch()  # a caller waits for its stop, which therefore gets an early turn
         return None
 
+    def has_started(self, key: str) -> bool:
+        """Whether the shard has started here, and has not finished stopping."""
+        shard = self._shards.get(key)
+        return shard is not None and shard.state.is_started
+
     def started(self) -> list[Shard]:
         """Return the handles of the shards that have started and whose stop has not begun."""
         return [
