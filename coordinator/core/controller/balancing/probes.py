@@ -9,6 +9,7 @@ from itertools import islice
 from typing import Final
 
 from coordinator.core.commands import Command, StartHandoffs
+from coordinator.core.controller.balancing.lost_probe import PROBE_NOTE, awaits_lost_probe
 from coordinator.core.controller.placement.backoffs import backed_off, open_names
 from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.health.exclusions import DELAYS, Fault
@@ -31,6 +32,8 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
     if balancer.mode is not BalancerMode.ON or soft.balancer.failed_moves.is_paused(now):
         return []
     if balancer.budget_caps_all and not soft.balancer.budget.available(len(namespace.shards), now):
+        return []
+    if awaits_lost_probe(namespace, soft):
         return []
     if soft.traffic.has_failing_store(besides=soft.cut_off):
         move = _lightest_move(namespace, soft, _target_for_store(namespace, soft, now), now)
@@ -145,5 +148,5 @@ def _lightest_move(
     )
     if shard is None:
         return None
-    note = f"probe: checks whether shards start on {target}"
+    note = f"{PROBE_NOTE} {target}"
     return HandoffStart(shard.key, shard.epoch, target, Cause.BALANCE, note=note)
