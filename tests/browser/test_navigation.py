@@ -110,6 +110,26 @@ async def test_back_only_closes_the_dialog(open_tab, url, is_linked):
     assert tab.page.url == "about:blank"
 
 
+async def test_older_events_are_requested_by_id_because_many_can_have_one_time(open_tab, api):
+    tab = await open_tab(api.base_url)
+    ids = await tab.page.evaluate(
+        """async () => {
+          const { EventLog, EVENTS_PAGE } = await import("./assets/events.js");
+          const { paths } = await import("./assets/paths.js");
+          const at = "2026-01-01T00:00:00.000Z";
+          const all = Array.from({ length: 2500 }, (_, id) => ({ id, at }));
+          const log = new EventLog();
+          log.addNewer({ events: all.slice(-EVENTS_PAGE), cursor: "c" });
+          while (log.olderBefore !== null) {
+            const before = paths.olderEvents("n", EVENTS_PAGE, log.olderBefore).split("before=")[1];
+            log.addOlder({ events: all.filter(({ id }) => id < before).slice(-EVENTS_PAGE) });
+          }
+          return log.events.map(({ id }) => id);
+        }"""
+    )
+    assert ids == [*range(2500)]
+
+
 async def test_events_name_the_source_the_cause_and_the_author_but_no_id(open_tab, api):
     path = await create_namespace_with_pinned_loads(api, {"e1": {"a": 0.1}, "e2": {}})
     await api.post(f"{path}/shards/a/unpin")

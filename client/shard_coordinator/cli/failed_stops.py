@@ -137,6 +137,9 @@ async def _events(
             shard=shard,
             limit=_PAGE_SIZE,
         )
+        if after is None and len(page.events) == _PAGE_SIZE:  # these are only the newest
+            after = f"{page.cursor.rpartition(':')[0]}:0"
+            continue
         for event in page.events:
             yield event
         after, has_more = page.cursor, page.more

@@ -6,6 +6,7 @@ An event cursor holds an event ID instead of a revision, so a page can end withi
 from collections.abc import Callable
 from functools import partial
 from itertools import islice
+from math import inf
 from typing import Any, Final
 
 from aiohttp import web
@@ -55,7 +56,13 @@ _BY_KIND: Final = Parameter(
     pattern_error=f"is not one of {', '.join(EventKind)}",
 )
 _ACTIONS_ONLY: Final = Parameter("orders", "Return only operator actions.", "boolean")
-_FILTERS: Final = (_BY_KIND, BY_SHARD, BY_EXECUTOR, BY_HOST, SINCE, UNTIL, _ACTIONS_ONLY)
+_BEFORE: Final = Parameter(
+    "before",
+    "Return only events with a smaller `id`. Use it to read older pages.",
+    pattern="[0-9]{1,16}",
+    pattern_error="is not the `id` of an event",
+)
+_FILTERS: Final = (_BY_KIND, BY_SHARD, BY_EXECUTOR, BY_HOST, SINCE, UNTIL, _BEFORE, _ACTIONS_ONLY)
 _LIMIT: Final = Parameter(
     "limit", f"Page size. Default: {PAGE_DEFAULT}.", "integer", upper=PAGE_MAX
 )
@@ -92,7 +99,8 @@ async def list_events(ctx: RequestContext[None]) -> web.Response:
     missed = not same_cluster or position < namespace.events.forgotten
     events = _read_page(namespace, position, matches, limit)
     if not events:
-        namespace, events = await _wait_for_events(ctx, namespace, matches, limit)
+        namespace, events, missed_in_wait = await _wait_for_events(ctx, namespace, matches, limit)
+        missed |= missed_in_wait
     # If only non-matching events arrived, an empty page advances the cursor. Otherwise a client
     # with a narrow filter would get `missed` once those events are discarded.
     if not events and same_cluster and revision_of(position) >= namespace.events.last_revision:
@@ -165,11 +173,13 @@ def _build_filter(ctx: RequestContext[None]) -> EventFilter:
     shard, executor, host = query.get("shard"), query.get("executor"), query.get("host")
     since_ms, until_ms = optional_instant_ms(query, "since"), optional_instant_ms(query, "until")
     actions_only = boolean(query, "orders")
+    before = int(query["before"]) if "before" in query else inf
     on_host = {member.id for member in namespace.covered((TargetKind.HOST, host))} if host else ()
 
     def matches(event: Event) -> bool:
         return (
-            (not kinds or event.kind in kinds)
+            event.id < before
+            and (not kinds or event.kind in kinds)
             and shard in (None, event.shard)
             and executor in (None, event.executor, event.target)
             and (host in (None, event.host) or event.executor in on_host or event.target in on_host)
@@ -211,21 +221,25 @@ async def _wait_for_budget(ctx: RequestContext[None], position: int, limit: int)
 
 async def _wait_for_events(
     ctx: RequestContext[None], namespace: NamespaceState, matches: EventFilter, limit: int
-) -> tuple[NamespaceState, list[Event]]:
-    """Wait until a matching event arrives or the poll times out. Each event is tested once."""
+) -> tuple[NamespaceState, list[Event], bool]:
+    """Wait until a matching event arrives or the poll times out. Each event is tested once.
+
+    The last result tells whether events were discarded before they were tested.
+    """
     clock = ctx.app.clock
     deadline = clock.monotonic() + ctx.wait_s
-    while (remaining_s := deadline - clock.monotonic()) > 0.0:
+    events: list[Event] = []
+    missed, has_changed = False, True
+    while has_changed and not events and (remaining_s := deadline - clock.monotonic()) > 0.0:
         revision = namespace.events.last_revision
-        if not await ctx.app.polls.changed(
-            ctx.request, (namespace.info.name, EVENTS), revision, remaining_s
-        ):
-            break
-        await _wait_for_budget(ctx, position_at(revision), limit)
+        position, topic = position_at(revision), (namespace.info.name, EVENTS)
+        if has_changed := await ctx.app.polls.changed(ctx.request, topic, revision, remaining_s):
+            await _wait_for_budget(ctx, position, limit)
+        # Also after a timeout: the response's cursor would skip an event that has come since.
         namespace = ctx.namespace
-        if events := _read_page(namespace, position_at(revision), matches, limit):
-            return namespace, events
-    return namespace, []
+        missed |= position < namespace.events.forgotten
+        events = _read_page(namespace, position, matches, limit)
+    return namespace, events, missed
 
 
 def _read_page(

@@ -67,8 +67,8 @@ export class EventLog {
   events = [];
   /** Where newer events continue; empty before the first page. */
   cursor = "";
-  /** The time up to which older events can be requested; null if there are none. */
-  olderUntil = null;
+  /** The id before which older events can be requested; null if there are none. */
+  olderBefore = null;
   /** When a node last said that there are no newer events. */
   atMs = 0;
 
@@ -78,12 +78,11 @@ export class EventLog {
     this.cursor = cursor;
   }
 
-  // Pages overlap, because several events can have the same time. If a whole page has, skip that time.
+  // The same page can arrive twice, if it was requested again before its response.
   addOlder({ events }) {
     const older = events.filter((event) => event.id < (this.events[0]?.id ?? Infinity));
     this.events = [...older, ...this.events].slice(-EVENTS_KEPT);
-    this.olderUntil = events.length < EVENTS_PAGE ? null
-      : new Date(Date.parse(events[0].at) - (older.length ? 0 : 1)).toISOString();
+    this.olderBefore = events.length < EVENTS_PAGE ? null : events[0].id;
   }
 
   /** The time before which moves may be missing. */

@@ -82,9 +82,9 @@ export class Feed {
   /** Load one more page of events, if there is one. */
   async loadOlderEvents() {
     const [log, namespace, { signal }] = [this.#log, this.#namespace, this.#controllers.get("namespace")];
-    if (log.olderUntil === null) return;
+    if (log.olderBefore === null) return;
     await this.#read({ topic: "events", namespace }, signal, async () => {
-      const { body } = await this.#api.get(paths.olderEvents(namespace, EVENTS_PAGE, log.olderUntil), { signal });
+      const { body } = await this.#api.get(paths.olderEvents(namespace, EVENTS_PAGE, log.olderBefore), { signal });
       log.addOlder(body);
       return { body: this.#log, atMs: this.#log.atMs };
     });

@@ -37,7 +37,7 @@ export class LoadHistory {
       .map((event) => ({ ms: Date.parse(event.at), count: event.count }));
     const { high_mark: high, low_mark: low, quiet_mark: quiet, start_gap: startGap } = placement ?? {};
     chart.show({
-      points, moves, movesKnownFromMs: log?.movesKnownFromMs ?? Infinity, hasOlder: Boolean(log?.olderUntil),
+      points, moves, movesKnownFromMs: log?.movesKnownFromMs ?? Infinity, hasOlder: Boolean(log?.olderBefore),
       crashes: this.#crashes, isByCount: Boolean(placement?.isByCount), unit: fleetUnit(placement),
     }, { high, low, quiet, startGap }, nowMs);
   }

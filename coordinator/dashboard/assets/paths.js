@@ -14,8 +14,7 @@ export const paths = {
   jobs: (namespace) => `${base(namespace)}/jobs`,
   job: (namespace, name) => `${base(namespace)}/jobs/${encodeURIComponent(name)}/shards`,
   events: (namespace, limit) => `${base(namespace)}/events?limit=${limit}`,
-  olderEvents: (namespace, limit, until) =>
-    `${base(namespace)}/events?limit=${limit}&until=${encodeURIComponent(until)}`,
+  olderEvents: (namespace, limit, id) => `${base(namespace)}/events?limit=${limit}&before=${id}`,
   newEvents: (namespace, cursor, waitS) =>
     `${base(namespace)}/events?limit=500&after=${encodeURIComponent(cursor)}&wait=${waitS}s`,
   executor: (namespace, name) => `${base(namespace)}/executors/${encodeURIComponent(name)}`,

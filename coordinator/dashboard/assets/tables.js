@@ -171,7 +171,7 @@ export class EventsTable {
     if (log !== this.#log) [this.#log, this.#limit] = [log, EVENTS_SHOWN];
     const all = (log?.events ?? []).filter(EVENT_FILTERS[byId("events-kind").value]);
     const matches = all.slice(-this.#limit).reverse();
-    setVisible(byId("events-older"), all.length > matches.length || Boolean(log?.olderUntil));
+    setVisible(byId("events-older"), all.length > matches.length || Boolean(log?.olderBefore));
     renderList(byId("events"), matches, () => this.#createRow(), (row, event) => this.#updateRow(row, event),
       (event) => event.id);
     setVisible(byId("events-none"), matches.length === 0 && Boolean(log?.cursor));

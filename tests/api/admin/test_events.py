@@ -13,6 +13,7 @@ from typing import Any
 
 import pytest
 
+from coordinator.api.app import APP_CONTEXT
 from coordinator.node import Node
 from tests.api.client import ApiClient, namespace_name, wait_for_polls
 from tests.api.namespaces import create_namespace_with_e1_and_e2
@@ -107,7 +108,17 @@ async def test_events_filter_by_kind_shard_and_executor(api: ApiClient):
 
 @pytest.mark.parametrize(
     "query",
-    ["kind=odd", "shard=", "executor=a%20b", "limit=0", "limit=1001", "wait=5s", "after=x", "x=1"],
+    [
+        "kind=odd",
+        "shard=",
+        "executor=a%20b",
+        "limit=0",
+        "limit=1001",
+        "wait=5s",
+        "after=x",
+        "before=x",
+        "x=1",
+    ],
 )
 async def test_malformed_query_is_rejected(api: ApiClient, query: str):
     ns_path = await api.create_namespace()
@@ -132,6 +143,34 @@ async def test_pages_join_without_gap_or_repetition(api: ApiClient):
     assert [event["executor"] for event in newest["events"]] == ["e5", "e6"]
     assert newest["cursor"] == cursor
     assert (await api.get(f"{ns_path}/events?after={cursor}")).status == 304
+
+
+async def test_older_pages_join_although_their_events_have_the_same_time(api: ApiClient):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
+    await api.post(f"{ns_path}/shards/a/move", {"to": "e2"})  # two events in one commit
+    seen, query = [], "?limit=1"
+    while events := (await get_events(api, ns_path, query))["events"]:
+        seen, query = events + seen, f"?limit=1&before={events[0]['id']}"
+    assert seen == (await get_events(api, ns_path))["events"]
+
+
+@pytest.mark.parametrize("is_dropped", [False, True])
+async def test_an_event_that_comes_as_a_poll_times_out_is_not_skipped(
+    api: ApiClient, node: Node, monkeypatch, is_dropped
+):
+    ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
+    cursor = (await get_events(api, ns_path))["cursor"]
+
+    async def time_out(*_):
+        await api.post(f"{ns_path}/executors/e2/cordon")
+        if is_dropped:
+            log = node.store.state.namespaces[namespace_name(ns_path)].events
+            log.forgotten = next(reversed(log)).id
+        return False
+
+    monkeypatch.setattr(type(node.app[APP_CONTEXT].polls), "changed", time_out)
+    page = await get_events(api, ns_path, f"?after={cursor}&wait=1s")
+    assert (event_kinds(page), page["missed"]) == (["cordon_started"], is_dropped)
 
 
 async def test_poll_returns_only_on_a_matching_event(api: ApiClient):

@@ -65,6 +65,18 @@ async def test_a_failed_stop_counts_for_its_own_drain_but_not_for_a_later_comman
             assert (await shardctl("shard park a --reason r --wait")).status == 0
 
 
+async def test_failed_stops_beyond_one_page_of_events_are_all_reported(
+    shardctl, new_executor, operator, namespace, monkeypatch
+):
+    monkeypatch.setattr("shard_coordinator.cli.failed_stops._PAGE_SIZE", 2)
+    async with new_executor("e1", on_stop=failing_stop) as first:
+        await operator.declare_shards(namespace, list("abcde"))
+        await until(lambda: len(first.running()) == 5)
+        async with new_executor("e2"):
+            result = await shardctl("executor drain e1 --reason r --wait")
+    assert result.err.count(FAILURE) == 5
+
+
 @pytest.mark.long
 @pytest.mark.parametrize("lease_ttl_s", [3.0])
 async def test_a_stop_that_never_ends_is_reported(shardctl, new_executor, operator, namespace):
