@@ -19,6 +19,7 @@ from shard_coordinator._support.parsing.keys import Key, as_list
 from shard_coordinator._support.parsing.values import expand_home
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.admin import members
+from shard_coordinator.admin.shard_list import each_shard
 from shard_coordinator.admin.transfer import backup_file, operations
 from shard_coordinator.admin.transfer.records import (
     BackupSummary,
@@ -44,7 +45,6 @@ CALCULATION_TIMEOUT_S: Final = 60.0  # simulating ten fleets of 100,000 shards t
 POLL_WAIT_S: Final = 30.0  # long-poll duration, below the idle timeout of common proxies
 RETRY_AFTER_MAX_S: Final = 5.0  # caps Retry-After while watching events
 TIMEOUT_S: Final = 10.0  # request timeout, longer than an election (1-2 s)
-PAGE_LIMIT: Final = 1_000  # a page of shards stays well under a megabyte
 WAIT_TIMEOUT_S: Final = 600.0  # a move can wait 5 minutes for running work, and drains are paced
 _POLL_S: Final = 0.5  # poll interval, short enough for a progress display
 
@@ -526,22 +526,21 @@ class Operator:
         sort: str | None = None,
         limit: int | None = None,
     ) -> AsyncIterator[views.ShardView]:
-        """Iterate over at most `limit` shards, fetching pages as needed."""
-        page: str | None = None
-        remaining = limit
-        while remaining is None or remaining > 0:
-            size = PAGE_LIMIT if remaining is None else min(PAGE_LIMIT, remaining)
+        """Iterate over at most `limit` shards, fetching pages as needed.
+
+        A shard that exists throughout comes exactly once.
+        """
+
+        async def read(size: int, page: str | None) -> tuple[Sequence[views.ShardView], str | None]:
             response = await self._send(
                 calls.shards(
                     namespace, executor=executor, state=state, sort=sort, limit=size, page=page
                 )
             )
-            for view in response.shards[:size]:
-                yield view
-            page = response.next_page
-            if page is None or not response.shards:
-                return
-            remaining = None if remaining is None else remaining - len(response.shards)
+            return response.shards, response.next_page
+
+        async for view in each_shard(read, lambda view: view.key, sort=sort, limit=limit):
+            yield view
 
     async def shard(self, namespace: str, key: Key, *, at: str | None = None) -> views.ShardView:
         """Get a shard and the reasons for its placement, without creating it.

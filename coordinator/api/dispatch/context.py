@@ -24,7 +24,7 @@ from coordinator.api.http.cors import cluster_origins
 from coordinator.api.http.cursor import Cursor, parse
 from coordinator.api.http.encoding import JSON, MSGPACK, Decode, encode
 from coordinator.api.http.forward import CALLER_HEADER, Forwarder
-from coordinator.api.http.listings import Listings
+from coordinator.api.http.listings import Listings, LoadLists
 from coordinator.api.http.long_poll import LongPolls
 from coordinator.api.http.missing_namespaces import MissingNamespaces
 from coordinator.api.http.paged_reads import PagedReads
@@ -82,6 +82,7 @@ class AppContext:
     has_joined: bool = False
     """Whether the node has been ready since it started."""
     listings: Listings = field(default_factory=Listings)
+    load_lists: LoadLists = field(default_factory=LoadLists)
     paged_reads: PagedReads = field(default_factory=PagedReads)
     missing_namespaces: MissingNamespaces = field(default_factory=MissingNamespaces)
     drain_lock: asyncio.Lock = field(default_factory=asyncio.Lock)

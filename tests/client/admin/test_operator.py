@@ -96,13 +96,26 @@ async def test_shards_are_declared_listed_shown_and_retired(operator, namespace)
 
 
 async def test_pages_are_followed_to_the_end(operator, namespace, monkeypatch):
-    monkeypatch.setattr("shard_coordinator.admin.operator.PAGE_LIMIT", 4)
+    monkeypatch.setattr("shard_coordinator.admin.shard_list.PAGE_LIMIT", 4)
     keys = {f"k{number}" for number in range(10)}
     await operator.declare_shards(namespace, sorted(keys))
     listed = [view.key async for view in operator.shards(namespace)]
     assert len(listed) == 10
     assert set(listed) == keys
     assert len([view async for view in operator.shards(namespace, limit=6)]) == 6
+
+
+async def test_a_list_by_load_is_completed_although_the_node_loses_it(
+    operator, namespace, monkeypatch
+):
+    monkeypatch.setattr("shard_coordinator.admin.shard_list.PAGE_LIMIT", 4)
+    keys, listed = [f"k{number}" for number in range(10)], []
+    await operator.declare_shards(namespace, keys)
+    monkeypatch.setattr("coordinator.api.http.listings.LOAD_IDLE_S", 0.0)
+    async for view in operator.shards(namespace, sort="load"):
+        monkeypatch.setattr("coordinator.api.http.listings.LOAD_IDLE_S", 600.0)
+        listed.append(view.key)
+    assert sorted(listed) == keys
 
 
 async def test_a_parked_shard_shows_its_reason_until_unparked(operator, namespace):

@@ -65,7 +65,7 @@ async def test_parking_requires_a_reason_but_unpinning_does_not(shardctl, operat
 
 async def test_all_pages_of_shards_are_merged_into_one_list(shardctl, monkeypatch):
     await shardctl("shard declare k0 k1 k2 k3 k4 k5 k6")
-    monkeypatch.setattr("shard_coordinator.cli.commands.shards.PAGE_LIMIT", 3)
+    monkeypatch.setattr("shard_coordinator.admin.shard_list.PAGE_LIMIT", 3)
     listed = await shardctl("shard list -o jsonl")
     assert len(listed.lines) == 7
     # `-o json` is the exception: it prints one page, as the node sent it.

@@ -3,6 +3,7 @@
 import re
 import sys
 from collections.abc import Callable, Mapping
+from operator import itemgetter
 from typing import Any, Final, Literal
 
 import click
@@ -10,7 +11,7 @@ import msgspec
 
 from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
-from shard_coordinator.admin.operator import PAGE_LIMIT
+from shard_coordinator.admin.shard_list import each_shard, page_size
 from shard_coordinator.cli import failed_stops, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
@@ -104,9 +105,8 @@ async def list_(
     page: str | None,
 ) -> None:
     """List shards. With -o json, print one page."""
-    rows: list[Any] = []
-    while limit is None or len(rows) < limit:
-        size = PAGE_LIMIT if limit is None else min(PAGE_LIMIT, limit - len(rows))
+
+    async def fetch(size: int, token: str | None) -> bytes:
         call = calls.shards(
             session.namespace,
             executor=executor,
@@ -114,18 +114,22 @@ async def list_(
             health=health,
             sort=sort,
             limit=size,
-            page=page,
+            page=token,
         )
-        body = await session.fetch(call)
-        result = msgspec.json.decode(body)
-        page = result.get("next_page")
-        if session.settings.output == "json":
-            session.print_list(body, output.SHARDS)
-            print_status(f"more shards are available: pass --page {page}" if page else "")
-            return
-        rows += result["shards"][:size]
-        if page is None or not result["shards"]:
-            break
+        return await session.fetch(call)
+
+    async def read(size: int, token: str | None) -> tuple[list[Any], str | None]:
+        result = msgspec.json.decode(await fetch(size, token))
+        return result["shards"], result.get("next_page")
+
+    if session.settings.output == "json":
+        body = await fetch(page_size(limit), page)
+        session.print_list(body, output.SHARDS)
+        page = msgspec.json.decode(body).get("next_page")
+        print_status(f"more shards are available: pass --page {page}" if page else "")
+        return
+    shards = each_shard(read, itemgetter("key"), sort=sort, limit=limit, page=page)
+    rows = [row async for row in shards]
     if sort != "load":
         rows.sort(key=lambda row: _natural_order(row["key"]))
     groups = _group_by_error(rows) if health == "failing" and session.is_table else []

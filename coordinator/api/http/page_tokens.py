@@ -1,0 +1,55 @@
+"""The tokens that say where a list of shards continues."""
+
+import base64
+import re
+from typing import Final, NamedTuple, Self
+
+from coordinator.api.http.problems import invalid
+
+PATTERN: Final = r"[A-Za-z0-9_-]{0,372}"  # Fits the longest key and a revision in base64.
+_BY_LOAD: Final = re.compile(r"_([0-9a-f]{16})-([0-9]{1,9})")  # No base64 of UTF-8 begins with _.
+_BY_KEY: Final = re.compile(r"([^\0]+)(?:\0([0-9]{1,18}))?")
+
+
+class KeyPosition(NamedTuple):
+    """A position in a list by key. Any node that has reached the revision can continue there."""
+
+    last_key: str
+    revision: int
+    """The namespace's revision at the first page."""
+
+    @classmethod
+    def parse(cls, token: str) -> Self:
+        """Decode a token, or raise `invalid`."""
+        if _BY_LOAD.fullmatch(token):
+            raise invalid("page", "belongs to a list by load; pass `sort=load` with it")
+        padded = token + "=" * (-len(token) % 4)
+        try:
+            text = base64.b64decode(padded, altchars=b"-_", validate=True).decode()
+        except ValueError:
+            text = ""
+        if (match := _BY_KEY.fullmatch(text)) is None:
+            raise invalid("page", "is not a valid page token; use `next_page`")
+        return cls(match[1], int(match[2] or 0))
+
+    def __str__(self) -> str:
+        text = f"{self.last_key}\0{self.revision}"
+        return base64.urlsafe_b64encode(text.encode()).decode().rstrip("=")
+
+
+class LoadPosition(NamedTuple):
+    """A position in a list by load. Only the node that keeps the list can continue there."""
+
+    name: str
+    offset: int
+    """Counted from the second page."""
+
+    @classmethod
+    def parse(cls, token: str) -> Self:
+        """Decode a token, or raise `invalid`."""
+        if (match := _BY_LOAD.fullmatch(token)) is None:
+            raise invalid("page", "does not continue a list by load; omit it to start again")
+        return cls(match[1], int(match[2]))
+
+    def __str__(self) -> str:
+        return f"_{self.name}-{self.offset}"
