@@ -16,13 +16,10 @@ SHARDCTL = (
     "/opt/shard-coordinator/bin/shardctl --endpoints https://n1.example:7070"
     " --ca-file ~/cluster/clients/api-ca.pem --token-file ~/cluster/clients/operator.token"
 )
-# The steps that the guide gives in words.
+# The guide gives the first and the last steps in words.
 PREPARE = f"""
 {SHARDCTL} namespace create tenants
-useradd --system tenants
-python3 -m venv /opt/tenants
-/opt/tenants/bin/pip install .
-cp configs/worker/worker.py /opt/tenants
+{documented_script("workers/worker-deployment.md", "Run the workers", containing="venv")}
 install -D -g tenants -m 0640 -t /etc/tenants configs/worker/tenants.env \\
     ~/cluster/clients/worker.token ~/cluster/clients/api-ca.pem
 sed -i 's/,https.*//' /etc/tenants/tenants.env
