@@ -64,6 +64,10 @@ class Codec(abc.ABC):
     def check_unchanged(self, value: Any, snapshot: bytes) -> None:  # noqa: B027 - likewise
         """After a use that left the snapshot as it was: warn of changes that this leaves out."""
 
+    def checkpoint(self) -> Callable[[], None]:
+        """Return a function that makes the codec forget the snapshots that it takes from now on."""
+        return lambda: None
+
 
 class UserCodec(Codec):
     """Runs user code, which may leave parts out, or give other bytes each time."""

@@ -2,6 +2,7 @@
 
 import abc
 import contextlib
+from collections.abc import Callable
 from typing import Any, Final
 
 import msgspec
@@ -127,6 +128,16 @@ class KeyWithUnknownFields(TypedKey):
         """See `Codec`."""
         self._checked = b""
         return super().encode(value)
+
+    def checkpoint(self) -> Callable[[], None]:
+        """See `Codec`. A snapshot drops the unknown fields of the records that it lacks."""
+        last, restore_fields = self._last, self._unknown.checkpoint()
+
+        def restore() -> None:
+            self._last = last
+            restore_fields()
+
+        return restore
 
     def _new_snapshot(self, value: Any, bare: bytes) -> bytes:
         return self.remember(bare, self._add_fields(value, bare))

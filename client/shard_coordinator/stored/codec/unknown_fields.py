@@ -115,6 +115,15 @@ class UnknownFields:
                         form.append(fields[name])
         layout.release_document()
 
+    def checkpoint(self) -> Callable[[], None]:
+        """Return a function that gives the fields back to the records that have them now."""
+        layout, contents = self._layout, self._contents
+
+        def restore() -> None:
+            self._layout, self._contents = layout, contents
+
+        return restore
+
     def _follow(self, layout: Layout) -> None:
         """Pass on or drop the fields of the records that have left the value."""
         present = set(layout.ids())
