@@ -32,6 +32,8 @@ _REFUSALS_MAX: Final = 10  # in a row; correct code may try a few blocks after o
 _open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
 request_blocks: Final = contextvars.ContextVar["RequestBlocks | None"]("blocks", default=None)
 """A request sets this to follow its blocks, and those of its tasks and threads."""
+running_request: Final = contextvars.ContextVar["weakref.ref[Use] | None"]("request", default=None)
+"""The request to which the running code belongs. Its tasks may outlive it."""
 
 
 def current_task() -> asyncio.Task[Any] | None:
@@ -622,8 +624,19 @@ class Block(Use):
         return self.is_held
 
     def admit_late(self) -> bool:
-        """Ask its request whether it begins although the shard is stopping."""
+        """Decide whether it begins although the shard is stopping."""
+        if self._what == STATE_USE and self.scope is None and self._is_part_of_awaited_work():
+            return True
         return self._of_request is not None and self._of_request.admit_late(self)
+
+    def _is_part_of_awaited_work(self) -> bool:
+        """Whether the stop waits for its request, or for a block around it.
+
+        That work may have made half of a change, and need this key for the other half.
+        """
+        if (request := running_request.get()) is not None and self._activity.is_open(request()):
+            return True
+        return any(block.is_work for block in self.enclosing)
 
     def __enter__(self) -> None:
         if self._of_request is not None:

@@ -12,6 +12,10 @@ from shard_coordinator.errors import FencedOut
 from shard_coordinator.stored.entries import Entry, Loaded
 
 BATCH_MAX: Final = 500
+POOL_HINT: Final = (
+    "if the database works, a likely cause is a connection pool that waiting requests have emptied;"
+    " give `load` and `save` connections of their own"
+)
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -60,6 +64,7 @@ class Abilities:
     is_fenced: bool  # the store rejects a former owner, which makes writes after the lease safe
     deletes: bool
     has_default: bool  # a load of a missing key succeeds, and changes nothing
+    may_share_pool: bool = False  # its calls may need a connection that a request holds
 
 
 class Comparison(enum.Enum):
@@ -122,3 +127,9 @@ def start_task[T](function: Callable[[], Awaitable[T]]) -> asyncio.Task[T]:
     task = asyncio.get_running_loop().create_task(run(), context=contextvars.Context())
     has_returned = True
     return task
+
+
+def note_pool(error: Exception, backend: Backend) -> None:
+    """Name a likely cause in the error of a wait for the store."""
+    if backend.abilities.may_share_pool and POOL_HINT not in getattr(error, "__notes__", ()):
+        error.add_note(POOL_HINT)

@@ -55,6 +55,7 @@ class Functions:
             is_fenced=is_fenced,
             deletes=delete is not None,
             has_default=False,
+            may_share_pool=True,
         )
         self._codec: Final = codec
         self._load: Final = load

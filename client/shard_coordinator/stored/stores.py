@@ -9,12 +9,12 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator.errors import Misdirected, Unavailable
+from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard, store_reports
 from shard_coordinator.ownership.store_reports import StoreReports
 from shard_coordinator.stored import calls, other_keys
-from shard_coordinator.stored.backends import Backend, Limits
+from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved
 from shard_coordinator.stored.codec import codecs
 from shard_coordinator.stored.codec.value_options import codec_and_default
@@ -23,7 +23,8 @@ from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
 from shard_coordinator.stored.database.urls import find_database
 from shard_coordinator.stored.deadlines import Waiter
-from shard_coordinator.stored.entries import Entry
+from shard_coordinator.stored.entries import Entry, OpenShard
+from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.request_keys import request_keys
@@ -31,11 +32,12 @@ from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import (
     ForeignValue,
     StoredValue,
-    explain_to_request,
     keeping_for_blocks,
     saving_at_end,
 )
 from shard_coordinator.wire.hashing import shard_for
+
+_STALLED_S: Final = 0.5  # a write that takes so long may be waiting for a connection
 
 
 class LimitOptions(TypedDict, total=False):
@@ -223,7 +225,7 @@ class Stored[T]:
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(cache, run, name, request_key):
-                await self._wait_before_read(shard, name)
+                await self._wait_before_read(cache, run, name)
                 async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
                     self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
@@ -231,10 +233,11 @@ class Stored[T]:
                 return
             try:
                 await cache.refresh(run, name)
-            except Unavailable as error:
+                may_change = await other_keys.may_change(cache, run, name, request_key)
+            except Exception as error:
                 explain_to_request(error)
                 raise
-            if await other_keys.may_change(cache, run, name, request_key):
+            if may_change:
                 use: KeyUse[Entry] = KeyUse(is_own=False, may_confirm=False, saves_at_end=True)
                 async with (
                     self.borrow(shard, name, allow_unreadable=allow_unreadable, use=use) as value,
@@ -249,14 +252,26 @@ class Stored[T]:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
 
-    async def _wait_before_read(self, shard: Shard, key: str) -> None:
+    async def _wait_before_read(self, cache: Cache, run: OpenShard, key: str) -> None:
+        """Hold a read before it gets its first key; see `Cache.write_before_read`.
+
+        Its handler is running, and may have the connection that the write needs. So if that write
+        neither succeeds nor fails, the read goes on, and only its response waits.
+        """
         keys = request_keys.get()
         if keys is None or keys.wait_before_read is None or self._limits.respond_before_save:
             return
-        written = write_before_read(self, shard, key)
-        if written is not None and isinstance(await keys.wait_before_read(written), TimeoutError):
-            keys.refusal = not_saved(key)
-            raise keys.refusal
+        if (written := cache.write_before_read(run.shard, key)) is None:
+            return
+        if cache.backend.abilities.may_share_pool:
+            entry = run.entries[key]
+            delay_s = _STALLED_S - cache.saver.unsaved_s(entry)
+            cache.loop.call_later(delay_s, _end_wait_unless_failing, written, entry)
+        if isinstance(await keys.wait_before_read(written), TimeoutError):
+            refusal = not_saved(key)
+            note_pool(refusal, cache.backend)
+            explain_to_request(refusal)
+            raise refusal
 
     def _hold_response_for(self, value: StoredValue[T]) -> None:
         if not self._limits.respond_before_save and (keys := request_keys.get()) is not None:
@@ -334,6 +349,11 @@ async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
         yield cache
     finally:
         cache.unwatch()
+
+
+def _end_wait_unless_failing(written: Waiter, entry: Entry) -> None:
+    if entry.error is None and not written.done():
+        written.set_result(None)
 
 
 def _real(shard: Shard) -> Shard:

@@ -24,12 +24,14 @@ class Database(DeletingStore):
     def __init__(self):
         super().__init__()
         self.delay_s, self.edited = WRITE_S, set()
+        self.pool = contextlib.nullcontext()
 
     async def save(self, shard, key, value):
         if key in self.edited:
             self.edited.remove(key)
             raise FencedOut("edited", epoch=shard.epoch, highest=shard.epoch)
-        await super().save(shard, key, value)
+        async with self.pool:
+            await super().save(shard, key, value)
 
     def counts(self):
         return {key: value["count"] for key, value in self.values.items()}
@@ -90,6 +92,7 @@ class Service:
             reply.took_s = self.cluster.now() - began_at
             if message["type"] == "http.response.start":
                 reply.status, reply.headers = message["status"], dict(message["headers"])
+                reply.began_s = reply.took_s
             else:
                 reply.body += message.get("body", b"")
                 reply.is_complete = not message.get("more_body")
@@ -118,6 +121,11 @@ async def service_of(*, has_generator=False, **options):
             await service.call(read, "GET")
             yield service
             service.database.is_down = False
+
+
+async def after(delay_s, call):
+    await asyncio.sleep(delay_s)
+    return await call
 
 
 async def read(request: Request):

@@ -11,18 +11,21 @@ from shard_coordinator import FencedOut, Stored
 from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.stored.entries import OpenShard
-from tests.asgi.serving.stored_service import WRITE_S, add, answering, read, service_of, streaming
+from tests.asgi.serving.stored_service import (
+    WRITE_S,
+    add,
+    after,
+    answering,
+    read,
+    service_of,
+    streaming,
+)
 
 
 @pytest.fixture
 async def service():
     async with service_of() as service:
         yield service
-
-
-async def after(delay_s, call):
-    await asyncio.sleep(delay_s)
-    return await call
 
 
 async def ping():

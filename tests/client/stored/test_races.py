@@ -7,8 +7,8 @@ import pytest
 
 from shard_coordinator import FencedOut, Misdirected, OutcomeUnknown, Unavailable
 from shard_coordinator.fencing import Token
+from shard_coordinator.stored.failures import last_failure
 from shard_coordinator.stored.stores import watched_cache
-from shard_coordinator.stored.values import last_failure
 from tests.client.stored.counters import DeletingStore, Keys, opened
 
 pytestmark = pytest.mark.usefixtures("virtual_time")

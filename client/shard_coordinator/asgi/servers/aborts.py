@@ -71,6 +71,14 @@ def abort_response(scope: Scope, *, may_end_others: bool = True) -> None:
         _due.add((*(scope.get("server") or ()), *(scope.get("client") or ())))
 
 
+def reports_false_disconnects() -> bool:
+    """Whether `receive` reports a disconnect once a call of it was cancelled, as Django's is.
+
+    Gunicorn's own ASGI worker does. It cancels a request whose client has really left.
+    """
+    return "gunicorn.asgi.protocol" in sys.modules
+
+
 def _shut_down_due() -> None:
     for found in open_sockets():
         with contextlib.suppress(OSError):  # not connected

@@ -5,6 +5,7 @@ import contextlib
 import inspect
 import logging
 import math
+import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from functools import partial
 from typing import Any, Final
@@ -25,15 +26,16 @@ from shard_coordinator.asgi.servers.signals import let_children_be_terminated
 from shard_coordinator.asgi.serving.file_check import FileCheck
 from shard_coordinator.asgi.serving.job_calls import JobCalls
 from shard_coordinator.asgi.serving.response_time import ResponseTime
+from shard_coordinator.asgi.serving.save_waits import CLIENT_LEFT, wait_with_client
 from shard_coordinator.asgi.serving.stored import StoredKeys
-from shard_coordinator.asgi.serving.stored_response import StoreErrors, may_wait, serve_with_stores
+from shard_coordinator.asgi.serving.stored_response import StoreErrors, serve_with_stores
 from shard_coordinator.asgi.serving.unknown_keys import UnknownKeys
-from shard_coordinator.asgi.serving.waiting_reads import CLIENT_LEFT, wait_before_read
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.runs.scope import Scope as RunScope
 from shard_coordinator.executor.runs.threads import in_one_thread
+from shard_coordinator.ownership.activity import running_request
 from shard_coordinator.ownership.load import LoadRecorder
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.transactions.blocks import open_blocks
@@ -46,7 +48,6 @@ _Measure = Callable[[Any], Awaitable[Any]]
 _Running = tuple[object, _Measure, Callable[[], Charge], ResponseTime, CleanUps]
 
 KEYS_BEFORE_WARNING: Final = 2_000
-_LOADS_PER_REQUEST: Final = (RejectedShard, StoredKeys)
 _HANDSHAKE_RETRY_S: Final = 0.25
 
 
@@ -165,7 +166,7 @@ class LocalShards:
             if not (is_allowed and admits_requests(shard)):
                 return False
         if self.stored is not None and (written := self.stored.write_before(shard, scope)):
-            if await wait_before_read(scope, client, written) is CLIENT_LEFT:
+            if await wait_with_client(scope, client, written) is CLIENT_LEFT:
                 record_of(scope).is_refused = True
                 return True
             if not admits_requests(shard):
@@ -228,18 +229,21 @@ class LocalShards:
         else:
             exchange = Exchange(scope, send, busy)
         shard.activity.begin(exchange)
+        # A poll has its own limits for blocks that begin during a stop.
+        token = running_request.set(None if is_long_poll(scope) else weakref.ref(exchange))
         try:
-            if isinstance(state, _LOADS_PER_REQUEST):
+            if isinstance(state, StoredKeys):
                 await measure(state.serve(app, scope, receive, exchange.send))
-            elif shard.activity.flushes and may_wait(scope):  # it has an open store
-                errors = self._store_errors
-                await measure(serve_with_stores(app, scope, receive, exchange.send, errors))
+            elif isinstance(state, RejectedShard):
+                run_app = partial(self._run_app, shard, app, scope, receive, exchange.send)
+                await measure(state.serve(app, scope, exchange.send, run_app))
             else:
-                await measure(app(scope, receive, exchange.send))
+                await measure(self._run_app(shard, app, scope, receive, exchange.send))
         except (Exception, asyncio.CancelledError) as error:
             if not _absorb(error, exchange, shard, scope):
                 raise
         finally:
+            running_request.reset(token)
             charge.end()
             shard.activity.end(exchange)
             if shard.activity.has_only_refused is not False:
@@ -250,6 +254,14 @@ class LocalShards:
         # The shard is already free to move, however slowly the client reads.
         if exchange.is_ending:
             await exchange.finish(app, self.counts)
+
+    def _run_app(
+        self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send
+    ) -> Awaitable[None]:
+        if shard.activity.flushes and scope["type"] == "http":  # it has an open store
+            return serve_with_stores(app, scope, receive, send, self._store_errors)
+        call: Awaitable[None] = app(scope, receive, send)
+        return call
 
 
 async def _outside_blocks(serve: Callable[[], Awaitable[None]]) -> None:

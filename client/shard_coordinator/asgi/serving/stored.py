@@ -10,6 +10,7 @@ from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
 from shard_coordinator.asgi.serving.stored_response import (
+    NO_KEYS,
     UNAVAILABLE,
     StoredResponse,
     StoreErrors,
@@ -38,7 +39,6 @@ from shard_coordinator.stored.values import StoredValue
 from shard_coordinator.wire.hashing import cached_shard_for, is_left_over
 
 _UNKNOWN: Final = StoreHealth(None, 0.0, None, "", has_probe=False)
-_NO_KEYS: Final = contextlib.nullcontext()
 
 
 class StoredKeys:
@@ -106,7 +106,10 @@ class StoredKeys:
     def write_before(self, shard: Shard, scope: Scope) -> Waiter | None:
         """Return a waiter for the write that must end before this request begins, if it is a read.
 
-        If that times out, `serve` refuses the request.
+        Its response would have to wait for that write anyway. But a GET may change its key, as a
+        poll does that takes an item. If its client gave up after the handler had run, or got 503,
+        the item would be lost. A read that has not begun can be refused without harm, which `serve`
+        does if the waiter times out.
         """
         if not self._holds_reads or is_write(scope) or not may_wait(scope):
             return None
@@ -129,11 +132,11 @@ class StoredKeys:
             borrowed = self._stored.borrow(shard, key, allow_unreadable=may_delete, use=use)
             async with borrowed as stored:
                 keys = RequestKeys(stored, is_write=writes) if waits else None
-                response = StoredResponse(app, scope, send, self._errors, stored=stored, keys=keys)
-                with stored.for_request(state), keys or _NO_KEYS:
-                    await app(scope, receive, response.send)
-                    if response.held:
-                        await response.send_held()
+                response = StoredResponse(
+                    app, scope, send, self._errors, failures=stored, keys=keys
+                )
+                with stored.for_request(state), keys or NO_KEYS:
+                    await response.run(receive)
         except Exception as error:
             if response is None:
                 await self._refuse(app, scope, send, error)

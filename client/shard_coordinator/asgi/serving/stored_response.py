@@ -16,16 +16,16 @@ on its way.
 The response to a read may show a change for whose save someone else waits. A client whose write has
 timed out would find its change, and rely on it. So the read waits for that save too, once, before
 its start. It causes no snapshot and no write, so a read that counts its views is not delayed.
-`waiting_reads.py` holds the reads that arrive during that save.
+`held_read.py` keeps its response, so that its application need not wait.
 """
 
 import asyncio
 import contextlib
 import logging
 import math
-from collections.abc import Callable
+from collections.abc import Awaitable
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
@@ -42,13 +42,20 @@ from shard_coordinator.asgi.base.messages import (
 )
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond, respond_with
+from shard_coordinator.asgi.rejection import as_rejection
 from shard_coordinator.asgi.servers.aborts import abort_response
-from shard_coordinator.asgi.serving.waiting_reads import wait_before_read
+from shard_coordinator.asgi.serving.held_read import HeldRead
+from shard_coordinator.asgi.serving.save_waits import CLIENT_LEFT, release_slot, wait_with_client
 from shard_coordinator.errors import OutcomeUnknown, Refused, ShardCoordinatorError, Unavailable
 from shard_coordinator.executor.deadlines import CLEANUP_S
-from shard_coordinator.stored import calls
+from shard_coordinator.stored.backends import POOL_HINT
+from shard_coordinator.stored.failures import (
+    FailureRecord,
+    RequestFailures,
+    last_failure,
+    load_error,
+)
 from shard_coordinator.stored.request_keys import RequestKeys
-from shard_coordinator.stored.values import StoredValue, last_failure
 
 _log: Final = logging.getLogger(__name__)
 
@@ -57,7 +64,7 @@ _NOT_CONFIRMED: Final = "The database has not confirmed the change in time. It m
 _DISCARDED: Final = "The key was changed, deleted or moved during the request."
 _NO_CONTENT: Final = (204, 304)
 _LOG_INTERVAL_S: Final = 5.0
-_STREAM_SLOT_S: Final = 1.0  # a waiting stream keeps its slot until the unsaved change is so old
+NO_KEYS: Final = contextlib.nullcontext()
 
 
 def may_wait(scope: Scope) -> bool:
@@ -86,24 +93,25 @@ class StoreErrors:
     def report(self, scope: Scope, error: Exception) -> None:
         """Record one request."""
         if self._log_throttle.allows(lease_now_s()):
-            _log.error("key_not_available path=%r", scope["path"], exc_info=error)
+            template, values = "key_not_available path=%r", [scope["path"]]
+            if POOL_HINT in getattr(error, "__notes__", ()):
+                template, values = f"{template} hint=%s", [*values, POOL_HINT]
+            _log.error(template, *values, exc_info=error)
         self._counts.errors["store"] += 1
 
 
 async def serve_with_stores(
     app: App, scope: Scope, receive: Receive, send: Send, errors: StoreErrors
 ) -> None:
-    """Run a request on a shard whose `state` generator has opened a `Stored`."""
-    keys = RequestKeys(None, is_write=is_write(scope))
-    response = StoredResponse(app, scope, send, errors, stored=None, keys=keys)
-    client = ClientWatch(scope, receive)
-    if not keys.is_write:
-        keys.wait_before_read = partial(wait_before_read, scope, client)
+    """Run an HTTP request on a shard whose `state` generator has opened a `Stored`."""
+    keys = RequestKeys(None, is_write=is_write(scope)) if may_wait(scope) else None
+    failures, client = RequestFailures(), ClientWatch(scope, receive)
+    response = StoredResponse(app, scope, send, errors, failures=failures, keys=keys)
+    if keys is not None and not keys.is_write:
+        keys.wait_before_read = partial(wait_with_client, scope, client)
     try:
-        with keys:
-            await app(scope, client.receive, response.send)
-            if response.held:
-                await response.send_held()
+        with failures, keys or NO_KEYS:
+            await response.run(client.receive)
     except Exception as error:
         if not await response.explain(error):
             raise
@@ -121,18 +129,19 @@ class StoredResponse:
     __slots__ = (
         "_app",
         "_bytes_left",
+        "_failures",
+        "_held",
         "_is_replaced",
         "_is_success",
         "_keys",
         "_last",
+        "_read",
         "_report",
         "_save_error",
         "_scope",
         "_send",
         "_start",
-        "_stored",
         "_waits",
-        "held",
     )
 
     def __init__(
@@ -142,111 +151,150 @@ class StoredResponse:
         send: Send,
         errors: StoreErrors,
         *,
-        stored: StoredValue[Any] | None,
+        failures: FailureRecord,
         keys: RequestKeys | None,
     ) -> None:
-        """`stored` is the request's own key. Without `keys`, the response waits for nothing."""
+        """Without `keys`, the response waits for nothing."""
         self._app: Final = app
         self._scope: Final = scope
         self._send: Final = send
         self._report: Final = errors.report
-        self._stored: Final = stored
+        self._failures: Final = failures
         self._keys: Final = keys
-        self.held: list[Message] | None = None
-        """If this is set when the application has returned, call `send_held`."""
+        self._held: list[Message] | None = None  # of a write, until the application has returned
+        self._read: HeldRead | None = None
         self._start: Message | None = None  # while it is kept
         self._last: Message | None = None  # that was passed on
         self._bytes_left = math.inf
-        self._waits = False  # before one of its further messages
+        self._waits = False  # a write, before one of its further messages
         self._is_success = False
         self._is_replaced = False
         self._save_error: Exception | None = None
 
+    async def run(self, receive: Receive) -> None:
+        """Run the application, and send what is still held when it has ended."""
+        try:
+            await self._app(self._scope, receive, self.send)
+        except Exception:
+            if self._read is not None and self._read.is_complete:  # as when a background task fails
+                await self._read.finish(receive)
+                self._save_error = None  # it has not caused this exception
+            raise
+        else:
+            if self._held is not None:
+                await self._send_held(self._held)
+            elif self._read is not None:
+                await self._read.finish(receive)
+                if self._read.error is not None:
+                    raise self._read.error
+        finally:
+            if self._read is not None:
+                self._read.close()
+                self._read = None  # it refers to this object
+
     async def send(self, message: Message) -> None:
         """Pass on a message of the application."""
-        if self._is_replaced:
+        if self._read is not None:
+            await self._read.send(message)
+        elif self._held is not None:
+            self._held.append(message)
+        elif self._is_replaced:
             return
-        if self.held is not None:
-            self.held.append(message)
-            return
-        if message["type"] == "http.response.start" and self._last is None:
-            status = message["status"]
-            if status == 500 and (failure := self._failure()) is not None:
-                await self._replace(failure)
-                return
-            self._decide_wait(status)
-            if self._waits:
-                record_of(self._scope).awaits_save = True
-                self._bytes_left = _length_of(message)
-                if self._bytes_left != math.inf:
-                    self._start = message
-                    return
-                await self._save(is_end=False)
+        elif message["type"] == "http.response.start" and self._last is None:
+            await self._send_start(message)
         elif self._waits:
-            self._bytes_left -= len(message.get("body", b""))
-            # A client that has all the stated bytes does not wait for a last, empty message.
-            is_end = self._bytes_left <= 0 or not message.get("more_body")
-            if is_end and self._is_success and self._must_hold():
-                self.held = [message]
-                return
-            if is_end or self._start is not None:
-                await self._save(is_end=is_end)
-            if (start := self._start) is not None:
-                self._start, self._last = None, start
-                await self._send(start)
+            await self._send_after_save(message)
         elif self._last is None and message["type"].startswith("http.response."):
             await self._send(message)  # such as an early hint
-            return
-        self._last = message
-        await self._send(message)
+        else:
+            await self._pass_on(message)
 
-    def _decide_wait(self, status: int) -> None:
-        self._is_success = status < 400
-        if self._keys is not None and status < 500:
-            self._waits = self._keys.is_write or bool(self._keys.unconfirmed())
-            if not self._waits:
-                self._keys.record_start()
+    def _pass_on(self, message: Message) -> Awaitable[None]:
+        self._last = message
+        return self._send(message)
+
+    async def _send_start(self, start: Message) -> None:
+        status, keys = start["status"], self._keys
+        if status == 500 and (failure := self._failure()) is not None:
+            await self._replace(failure)
+            return
+        if keys is not None and status < 500:
+            if keys.is_write:
+                self._waits, self._is_success = True, status < 400
+                record_of(self._scope).awaits_save = True
+                self._bytes_left = _length_of(start)
+                if self._bytes_left != math.inf:
+                    self._start = start
+                    return
+                await self._save(is_end=False)
+            elif keys.unconfirmed():
+                self._read = HeldRead(
+                    self._scope, keys, start, _length_of(start), send=self._pass_on, fail=self._fail
+                )
+                return
+            else:
+                keys.record_start()
+        await self._pass_on(start)
+
+    async def _send_after_save(self, message: Message) -> None:
+        """Pass on a further message of the response to a write."""
+        self._bytes_left -= len(message.get("body", b""))
+        # A client that has all the stated bytes does not wait for a last, empty message.
+        is_end = self._bytes_left <= 0 or not message.get("more_body")
+        if is_end and self._is_success and self._must_hold():
+            self._held = [message]
+            return
+        if is_end or self._start is not None:
+            await self._save(is_end=is_end)
+        if (start := self._start) is not None:
+            self._start = None
+            await self._pass_on(start)
+        await self._pass_on(message)
 
     def _must_hold(self) -> bool:
-        return self._keys is not None and self._keys.is_write and self._keys.has_uncommitted_block()
+        return self._keys is not None and self._keys.has_uncommitted_block()
 
-    async def send_held(self) -> None:
-        """Wait for the save, and end the response."""
+    async def _send_held(self, held: list[Message]) -> None:
         await self._save(is_end=True)
-        for message in filter(None, (self._start, *(self.held or ()))):
-            self._last = message
-            await self._send(message)
+        for message in filter(None, (self._start, *held)):
+            await self._pass_on(message)
 
     async def _save(self, *, is_end: bool) -> None:
         if self._save_error is not None:
             raise self._save_error
-        scope, keys = self._scope, self._keys
-        if keys is None:
+        if (keys := self._keys) is None:
             return
-        record = record_of(scope)
-        record.awaits_save, release = True, record.release_slot
-        slot_timer = None if release is None else _release_slot(release, keys, is_end=is_end)
+        record = record_of(self._scope)
+        record.awaits_save = True
+        slot_timer = release_slot(self._scope, keys, is_end=is_end)
         try:
-            if keys.is_write:
-                await keys.save(is_success=self._is_success)
-            else:
-                await calls.join_saves(keys.unconfirmed(), is_end=is_end)
+            await keys.save(is_success=self._is_success)
         except Exception as error:
-            self._save_error, self._start = error, None
-            if self._last is None and (failure := self._failure()) is not None:
-                await self._replace(failure)
-            elif self._last is not None:
-                self._report(scope, error)
-                abort_response(scope, may_end_others=False)
-            # Some adapters for WSGI wait for ever once their sending task has failed.
-            asyncio.get_running_loop().call_later(CLEANUP_S, keys.cancel_request)
+            await self._fail(error)
             raise  # so that no stream goes on, and no background task runs
         finally:
             if slot_timer is not None:
                 slot_timer.cancel()
         record.awaits_save = is_end
-        self._waits = keys.is_write and self._bytes_left > 0
+        self._waits = self._bytes_left > 0
         keys.record_start()
+
+    async def _fail(self, error: Exception) -> None:
+        """Replace or break off a response whose wait has ended without a save."""
+        self._save_error, self._start = error, None
+        if error is CLIENT_LEFT:  # outer middleware still expects a response
+            self._is_replaced = True
+            await respond(self._app, self._scope, self._send, 503, UNAVAILABLE)
+        elif self._last is not None:
+            self._report(self._scope, error)
+            abort_response(self._scope, may_end_others=False)
+        elif (failure := self._failure()) is not None:
+            await self._replace(failure)
+        if self._read is not None and self._read.is_complete and self._read.has_timed_out:
+            return  # the key is still live, so the read's background tasks may finish
+        if self._keys is not None:
+            # Some adapters for WSGI wait for ever once their sending task has failed.
+            asyncio.get_running_loop().call_later(CLEANUP_S, self._keys.cancel_request)
 
     async def explain(self, error: Exception) -> bool:
         """Respond to the application's exception if it is the store's. Return whether it was."""
@@ -255,11 +303,11 @@ class StoredResponse:
         failure = self._failure()
         while isinstance(error, ExceptionGroup) and len(error.exceptions) == 1:
             error = error.exceptions[0]
-        if failure is not error:
+        if failure is None or (failure is not error and load_error(failure) is not error):
             return False
         if self._last is None:
             if not self._is_replaced:
-                await self._replace(error)
+                await self._replace(failure)
             return True
         if self._last["type"] not in {"websocket.accept", "websocket.send"}:
             return False  # the server must break off the response
@@ -269,13 +317,10 @@ class StoredResponse:
         return True
 
     def _failure(self) -> Exception | None:
-        failure = self._save_error
-        if failure is None and self._stored is not None:
-            failure = last_failure(self._stored)
-        elif failure is None and self._keys is not None:
-            failure = self._keys.refusal
-        if isinstance(failure, Refused):  # a 503 would ask the client to try again
-            return None
+        failure = self._save_error or last_failure(self._failures)
+        cause = load_error(failure)
+        if isinstance(failure, Refused) or (cause and as_rejection(cause)):
+            return None  # a 503 would ask the client to try again
         return failure if isinstance(failure, ShardCoordinatorError) else None
 
     async def _replace(self, failure: Exception) -> None:
@@ -304,16 +349,3 @@ def _length_of(start: Message) -> float:
             if name.lower() == b"content-length" and value.isdigit():
                 return int(value)
     return math.inf
-
-
-def _release_slot(
-    release: Callable[[], object], keys: RequestKeys, *, is_end: bool
-) -> asyncio.TimerHandle | None:
-    """Free a waiting request's slot, or a slow database would leave none for other keys.
-
-    A stream still has its work to do, which the slots limit. So it gets a timer instead.
-    """
-    if is_end:
-        release()
-        return None
-    return asyncio.get_running_loop().call_later(_STREAM_SLOT_S - keys.unsaved_s(), release)

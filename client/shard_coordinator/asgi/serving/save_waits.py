@@ -1,9 +1,4 @@
-"""Holds a read before its handler gets the key, during a write for which someone else waits.
-
-Its response would have to wait for that write anyway. But a GET may change its key, as a poll does
-that takes an item. If its client gave up after the handler had run, or got 503, the item would be
-lost. A read that has not begun can be refused without harm.
-"""
+"""Frees the slot of a request that waits for a save, and ends the wait if its client leaves."""
 
 import asyncio
 from typing import Final
@@ -11,12 +6,14 @@ from typing import Final
 from shard_coordinator.asgi.base.messages import Client, Scope
 from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.stored.deadlines import Waiter
+from shard_coordinator.stored.request_keys import RequestKeys
 
 CLIENT_LEFT: Final = TimeoutError()
 _LATE_S: Final = 0.5  # most writes are quick, and watching a client costs as much as a request
+_STREAM_SLOT_S: Final = 1.0  # a waiting stream keeps its slot until the unsaved change is so old
 
 
-async def wait_before_read(
+async def wait_with_client(
     scope: Scope, client: Client | None, written: Waiter
 ) -> Exception | None:
     """Return the waiter's result, or `CLIENT_LEFT`."""
@@ -24,8 +21,8 @@ async def wait_before_read(
 
     def become_late() -> None:
         nonlocal watch
-        if (release_slot := record_of(scope).release_slot) is not None:
-            release_slot()
+        if (release := record_of(scope).release_slot) is not None:
+            release()
         if client is not None:
             watch = asyncio.create_task(_give_up_with(client, written))
 
@@ -41,3 +38,16 @@ async def wait_before_read(
 async def _give_up_with(client: Client, written: Waiter) -> None:
     if await client.client_left() and not written.done():
         written.set_result(CLIENT_LEFT)
+
+
+def release_slot(scope: Scope, keys: RequestKeys, *, is_end: bool) -> asyncio.TimerHandle | None:
+    """Free a waiting response's slot, or a slow database would leave none for other keys.
+
+    A stream still has its work to do, which the slots limit. So it gets a timer instead.
+    """
+    if (release := record_of(scope).release_slot) is None:
+        return None
+    if is_end:
+        release()
+        return None
+    return asyncio.get_running_loop().call_later(_STREAM_SLOT_S - keys.unsaved_s(), release)

@@ -1,0 +1,157 @@
+"""Keeps the response to a read until a save has ended, while the application goes on.
+
+The application may hold a connection of the pool that the save needs, and usually returns it only
+after `send`. A wait inside `send` would let a few reads block that save, and with it themselves. So
+`send` only keeps the messages, and a task passes them on. A large or endless response cannot be
+kept, so its `send` waits after all, for at most `timeout_s`.
+
+Middleware outside ours may hold such a connection too, until it gets the response. So a kept
+response also has a time limit. It is much longer, because the read may have taken an item, which a
+503 would lose.
+"""
+
+import asyncio
+import math
+from collections import deque
+from collections.abc import Awaitable, Callable
+from typing import Final
+
+from shard_coordinator.asgi.admission.client_watch import ClientWatch
+from shard_coordinator.asgi.base.messages import Message, Receive, Scope, Send
+from shard_coordinator.asgi.servers.aborts import reports_false_disconnects
+from shard_coordinator.asgi.serving.save_waits import release_slot, wait_with_client
+from shard_coordinator.stored import calls
+from shard_coordinator.stored.deadlines import Waiter
+from shard_coordinator.stored.request_keys import RequestKeys
+
+_KEPT_BYTES_MAX: Final = 1 << 20
+# In multiples of `timeout_s`. A store with its own connections hardly ever waits for a read.
+_LIMIT_WITH_SHARED_POOL: Final = 3
+_LIMIT: Final = 30
+
+
+class HeldRead:
+    """Takes the messages of a response after its start. Call `close` after the request."""
+
+    def __init__(
+        self,
+        scope: Scope,
+        keys: RequestKeys,
+        start: Message,
+        length: float,
+        *,
+        send: Send,
+        fail: Callable[[Exception], Awaitable[None]],
+    ) -> None:
+        """`fail` is called in place of `send` if the wait ends without a save."""
+        self.is_complete = False
+        """Whether the application has sent all of the response."""
+        self.has_timed_out = False
+        self.error: Exception | None = None
+        """Why the response was not passed on."""
+        self._scope: Final = scope
+        self._keys: Final = keys
+        self._send: Final = send
+        self._fail: Final = fail
+        self._messages: Final = deque([start])
+        self._bytes_left = length
+        self._may_be_kept: Final = length <= _KEPT_BYTES_MAX
+        self._loop: Final = asyncio.get_running_loop()
+        self._outcome: Final[Waiter] = self._loop.create_future()
+        self._pending: Final[list[asyncio.TimerHandle | asyncio.Task[None]]] = []
+        self._uses: list[calls.CacheUse] = []
+        self._sender: asyncio.Task[None] | None = None
+        if length == math.inf:  # the first part of a stream may come much later
+            self._begin()
+
+    async def send(self, message: Message) -> None:
+        """Keep a message, or pass it on if the wait is over."""
+        if self._sender is not None and self._sender.done():
+            if self.error is None:
+                await self._send(message)
+        else:
+            await self._keep(message)
+        if self.error is not None and not self.is_complete:
+            raise self.error  # so that no stream goes on
+
+    async def _keep(self, message: Message) -> None:
+        self._messages.append({**message})
+        self._bytes_left -= len(message.get("body", b""))
+        # A client that has all the stated bytes does not wait for a last, empty message.
+        self.is_complete |= self._bytes_left <= 0 or not message.get("more_body")
+        sender = self._sender or self._begin()
+        if self.is_complete:
+            release_slot(self._scope, self._keys, is_end=True)
+        elif not self._may_be_kept:
+            self._limit_wait(is_blocking=True)
+            await asyncio.wait({sender})
+
+    def _begin(self) -> asyncio.Task[None]:
+        self._uses = self._keys.unconfirmed()
+        self._limit_wait(is_blocking=False)
+        if (timer := release_slot(self._scope, self._keys, is_end=False)) is not None:
+            self._pending.append(timer)
+        self._pending.append(asyncio.create_task(self._join_saves()))
+        self._sender = asyncio.create_task(self._send_after_wait())
+        return self._sender
+
+    def _limit_wait(self, *, is_blocking: bool) -> None:
+        for cache, use in self._uses:
+            limit_s = cache.limits.timeout_s
+            if not is_blocking:
+                shares_pool = cache.backend.abilities.may_share_pool
+                limit_s *= _LIMIT_WITH_SHARED_POOL if shares_pool else _LIMIT
+            self._pending.append(
+                self._loop.call_later(limit_s, self._expire, (cache, use), limit_s)
+            )
+
+    def _expire(self, late: calls.CacheUse, limit_s: float) -> None:
+        cache, use = late
+        if cache.saver.is_awaited(use.entry):  # otherwise the wait is for another key
+            self.has_timed_out = True
+            self._end_wait(calls.not_confirmed(cache, use.entry, "saved", limit_s))
+
+    async def _join_saves(self) -> None:
+        try:
+            await calls.join_saves(self._uses, goes_on=lambda: not self.is_complete)
+        except Exception as error:  # noqa: BLE001 - the client gets it
+            self._end_wait(error)
+        else:
+            self._end_wait(None)
+
+    def _end_wait(self, error: Exception | None) -> None:
+        if not self._outcome.done():
+            self._outcome.set_result(error)
+
+    async def _send_after_wait(self) -> None:
+        self.error = await self._outcome
+        self._cancel_pending()
+        try:
+            if self.error is not None:
+                await self._fail(self.error)
+                return
+            self._keys.record_start()
+            while self._messages:
+                await self._send(self._messages.popleft())
+        except Exception as error:  # noqa: BLE001 - the server's, which the request's task raises
+            self.error = error
+
+    async def finish(self, receive: Receive) -> None:
+        """Wait until the response is passed on or has failed. The application has ended."""
+        sender, client = self._sender or self._begin(), ClientWatch(self._scope, receive)
+        try:
+            watched = None if reports_false_disconnects() else client
+            await wait_with_client(self._scope, watched, self._outcome)
+            await sender
+        finally:
+            client.close()
+
+    def close(self) -> None:
+        """Give up whatever has not been passed on."""
+        self._cancel_pending()
+        if self._sender is not None:
+            self._sender.cancel()
+
+    def _cancel_pending(self) -> None:
+        while self._pending:
+            self._pending.pop().cancel()
