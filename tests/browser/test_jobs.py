@@ -1,11 +1,13 @@
 """How the dashboard shows the scheduled jobs of a real worker."""
 
 import asyncio
+import re
 import shlex
 from urllib.parse import urlencode
 
 import pytest
 
+from coordinator.core.queries.conditions import failed_jobs
 from shard_coordinator import Executor
 from tests.api.client import namespace_name, ready_node_and_client
 from tests.browser.page import (
@@ -123,3 +125,70 @@ async def test_jobs_that_cannot_be_read_show_their_time_on_a_live_page(open_tab)
         await tab.page.route("**/jobs", lambda route: route.fulfill(status=503, json=problem))
         await tab.page.wait_for_selector("#jobs-title:has-text('as of')")
         await wait_until_live(tab)
+
+
+async def test_the_commands_for_a_failing_job_run_it(open_tab, save_screenshot, monkeypatch):
+    monkeypatch.setattr(failed_jobs, "FAILING_MIN_S", 1.0)
+    key, is_repaired = "-o'brien  `x`", False
+    async with ready_node_and_client() as (_, api):
+        namespace = namespace_name(await api.create_namespace())
+        executor = Executor(
+            api.base_url, namespace=namespace, keys=[key, "b"], leave_timeout_s=0.05
+        )
+
+        @executor.job(every=1, name=JOB)
+        async def sync(shard):
+            if shard.key == key and not is_repaired:
+                raise LookupError("revoked")
+
+        async with executor:
+            tab = await open_tab(api.base_url, width=390)
+            hold = tab.page.locator("#holds li", has_text=f"such as {key}")
+            await hold.wait_for()
+            await save_screenshot(tab.page, "holds-on-a-phone")
+            lines = await hold.locator("code").all_inner_texts()
+            is_repaired = True
+            results = [await run_as_shown(line) for line in lines]
+            assert [result.status for result in results] == [0, 0], results
+            assert all(key in result.out + result.err for result in results)
+
+
+async def test_a_job_that_waits_for_a_slot_names_its_shard(open_tab, save_screenshot):
+    async with ready_node_and_client() as (_, api):
+        namespace = namespace_name(await api.create_namespace())
+        executor = Executor(
+            api.base_url,
+            namespace=namespace,
+            keys=["acme"],
+            max_concurrent_jobs=1,
+            leave_timeout_s=0.05,
+        )
+        for name in ("sync", "report"):
+            executor.job(every=1, name=name)(hang)
+        async with executor:
+            tab = await open_tab(api.base_url)
+            waiting = tab.page.locator("#jobs tr:has(td.bad):has(td:nth-child(4):text-is('0'))")
+            assert re.search(r"acme is \d+ s late", await waiting.inner_text())
+            await save_screenshot(tab.page, "late-job")
+            listed = await run_as_shown(
+                f"shardctl --endpoints {api.base_url} -n {namespace} job list"
+            )
+            assert all("acme" in line for line in listed.lines[1:3]), listed
+
+
+async def hang(_shard):
+    await asyncio.Event().wait()
+
+
+async def test_no_cell_of_a_jobs_dialog_is_cut_off_on_a_phone(open_tab, save_screenshot):
+    async with (
+        ready_node_and_client() as (_, api),
+        create_worker(api.base_url, namespace := namespace_name(await api.create_namespace())),
+    ):
+        tab = await open_tab(
+            f"{api.base_url}/#{urlencode({'ns': namespace, 'job': JOB})}", width=390
+        )
+        await tab.page.wait_for_selector("#job-states td:has-text('running for')")
+        await save_screenshot(tab.page, "job-on-a-phone")
+        cells = tab.page.locator("#job-states td")
+        assert await cells.evaluate_all("all => all.every(td => td.scrollWidth <= td.clientWidth)")

@@ -23,6 +23,7 @@ from tests.browser.page import (
     read_table,
     read_text,
     sign_in,
+    wait_for_script,
 )
 from tests.waiting import until
 
@@ -144,6 +145,28 @@ async def test_signing_out_forgets_the_token_and_clears_the_page(site, save_scre
     await sign_in(tab, tokens["spare"])
     await wait_for_data(tab)
     assert sent - {None} == {f"Bearer {tokens['spare']}"}
+
+
+@pytest.mark.parametrize("reloads", [False, True])
+async def test_back_restores_nothing_of_a_reader_who_has_signed_out(site, reloads):
+    tab, tokens, node = site
+    await sign_in(tab, tokens["wall"])
+    await wait_for_data(tab)
+    for address in ("ns=flights&shard=5", "ns=secret", "ns=flights"):
+        await tab.page.goto(f"{node.settings.api_url}/#{address}")
+    await tab.page.click("#sign-out")
+    if reloads:
+        await tab.page.reload()
+    for _ in range(3):
+        await tab.page.go_back()
+        await wait_for_script(tab, "location.hash === ''")
+        assert not re.search(r"flights|secret|Shard 5", await tab.page.text_content("html"))
+    # The next reader's own link works.
+    await tab.page.goto(f"{node.settings.api_url}/#ns=flights&shard=7")
+    if not reloads:
+        await tab.page.click("#sign-in")
+    await sign_in(tab, tokens["spare"])
+    await tab.page.wait_for_selector("#detail[open] #detail-title:text-is('Shard 7')")
 
 
 @pytest.mark.parametrize("role", ["worker", "metrics"])

@@ -10,6 +10,7 @@ from tests.browser.page import (
     find_shard,
     read_text,
     responses_held,
+    wait_for_refresh,
     wait_for_script,
     wait_until_live,
 )
@@ -151,3 +152,35 @@ async def test_a_chart_without_data_has_no_axis(open_tab, url):
         await tab.page.goto(url)
         await is_waiting.wait()
         assert await tab.page.locator("#chart text").all_text_contents() == ["No data yet."]
+
+
+async def test_the_skip_link_moves_only_the_focus(open_tab, api, url):
+    await create_namespace_with_pinned_loads(api, {f"e{n}": {f"k{n}": 0.1} for n in range(3)})
+    tab = await open_tab(url)  # not the busiest namespace
+    await wait_until_live(tab)
+    selected = await tab.page.input_value("#namespace")
+    await tab.page.keyboard.press("Tab")
+    await tab.page.keyboard.press("Enter")
+    await wait_for_script(tab, "document.activeElement.id === 'content'")
+    await wait_for_refresh(tab)
+    assert (tab.page.url, await tab.page.input_value("#namespace")) == (url, selected)
+
+
+async def test_a_repaired_task_is_shown_with_the_time_for_which_it_has_run(open_tab, api):
+    path = await create_namespace_with_pinned_loads(api, {"e1": {"acme": 0.1}})
+    shards = {"acme": {"epoch": (await api.get(f"{path}/shards/acme")).body["epoch"]}}
+    failures = {"count": 8, "for_s": 200.0, "ran_s": 15.0, "running_s": 75.0, "error": "down"}
+    await api.heartbeat(path, "e1", sequence=100, shards=shards, failing={"acme": failures})
+    tab = await open_tab(f"{api.base_url}/#ns={namespace_name(path)}&shard=acme")
+    await tab.page.wait_for_selector("#holds li:has-text('have failed 3 times')")
+    assert "acme has run for 75 s since its last failure" in await read_text(tab, "#holds")
+    assert "8\nHas run since then for\n75 s" in await read_text(tab, "#detail .facts")
+
+
+async def test_an_exit_is_told_from_an_expiry_and_an_empty_fleet_from_a_new_one(open_tab, api):
+    path = await create_namespace_with_pinned_loads(api, {"e1": {"acme": 0.1}})
+    await api.request("DELETE", f"{path}/executors/e1?incarnation=e1-a&exited=true")
+    tab = await open_tab(f"{api.base_url}/#ns={namespace_name(path)}")
+    await tab.page.wait_for_selector("#tile-executors:text-is('0')")
+    assert "has joined" not in await read_text(tab, "main")
+    assert "its process has exited" in await read_text(tab, "#events tr:has-text('executor lost')")

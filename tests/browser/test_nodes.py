@@ -9,6 +9,8 @@ The nodes n1 to n3 run in this process, and reload their tokens file when it cha
 console. A request without an accepted token logs a 401 there, which the tests allow.
 """
 
+import asyncio
+import re
 from pathlib import Path
 
 import pytest
@@ -131,3 +133,21 @@ async def test_other_nodes_are_unknown_at_a_url_that_is_not_advertised(open_tab:
         await wait_for_health(tab, n1="no faults", n2="unknown", n3="unknown")
         assert nodes[0].settings.api_url in await read_text(tab, "#advice")
         assert tab.errors == []
+
+
+@pytest.mark.parametrize("fault", ["stop", "hang"])
+async def test_nodes_that_do_not_respond_are_not_shown_as_they_last_were(
+    open_tab: OpenTab, save_screenshot: SaveScreenshot, fault: str
+):
+    extra = "\n[namespaces.flights]\nkind = 'open'\n"
+    async with running_nodes(*cluster_settings(count=3, extra_toml=extra)) as nodes:
+        tab = await open_tab(nodes[0].settings.api_url)
+        await wait_for_health(tab, n1="no faults", n2="no faults", n3="no faults")
+        if fault == "hang":
+            await tab.page.route("**/v1/**", lambda _: None)
+        else:
+            await asyncio.gather(*(node.stop() for node in nodes))
+        await tab.page.wait_for_selector("#nodes-card.stale")
+        text = await read_text(tab, "#nodes") + await read_text(tab, "#tile-leader-more")
+        await save_screenshot(tab.page, f"nodes-{fault}")
+        assert not re.search(r"connected|leader|follower|no faults|ago|just now|of 3", text)

@@ -17,7 +17,15 @@ import pytest
 from shard_coordinator import Operator
 from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
-from tests.browser.page import BROWSER_MARKS, TIMEOUT_S, OpenTab, read_commands, read_text
+from tests.browser.page import (
+    BROWSER_MARKS,
+    TIMEOUT_S,
+    OpenTab,
+    Tab,
+    read_commands,
+    read_text,
+    wait_for_script,
+)
 from tests.browser.shell import run_as_shown
 from tests.ports import free_port
 from tests.system.proxies import configure_proxy, make_certificate
@@ -29,6 +37,19 @@ pytestmark = BROWSER_MARKS
 def _is_listening(port: int) -> bool:
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
+
+
+async def _skip_and_sign_out(tab: Tab, url: str) -> None:
+    """Neither leaves the proxy's prefix, and Back then restores nothing."""
+    await tab.page.click("#detail-close")
+    await wait_for_script(tab, "location.hash === '#ns=jobs'")
+    await tab.page.press(".skip", "Enter")
+    assert tab.page.url == f"{url}/#ns=jobs"
+    await tab.page.goto(f"{url}/#ns=other")
+    await tab.page.click("#sign-out")
+    await tab.page.go_back()
+    await wait_for_script(tab, "url => location.href === url", f"{url}/#")
+    assert await tab.page.title() == "Shard Coordinator"
 
 
 @pytest.mark.parametrize("proxy", ["nginx", "haproxy"])
@@ -91,6 +112,7 @@ async def test_requests_links_and_commands_use_the_proxy(
                 assert [request for request in requested if not request.startswith(url)] == []
                 # Requests get 401 until the token is entered.
                 assert errors_before == []
+                await _skip_and_sign_out(tab, url)
                 await tab.page.close()
             finally:
                 process.kill()

@@ -217,9 +217,8 @@ export function showPlan(plan, placement, absence) {
     ` The ${plan.by === "count" ? "highest shard count" : "hottest executor"} would go ` +
     `from ${format(plan.before.hottest)} to ${format(plan.after.hottest)}, ` +
     `the spread from ${formatPercent(plan.before.spread)} to ${formatPercent(plan.after.spread)}.`;
-  const start = placement?.in_flight ? ", once the moves under way have finished" : "";
   setText(byId("plan-text"),
-    `Preview: ${formatCount(plan.moves, "move")}${start}. Planning stops because ${plan.stopped_why}.${effect}` +
+    `Preview: ${formatCount(plan.moves, "move")}. Planning stops because ${plan.stopped_why}.${effect}` +
     `${plan.blocked_why ? ` Blocked: ${plan.blocked_why}.` : ""}`);
   renderList(byId("plan"), plan.moved.slice(0, 10), () => blankRow("name", "name", "number", "why"), (row, move) => {
     setText(row.cells[0], move.key);

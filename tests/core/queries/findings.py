@@ -24,6 +24,9 @@ def holds_by_name(world: World):
     holds = current_holds(world)
     for hold in holds:
         assert_advice_uses_real_commands(hold.reason)
+        # Only the operator can choose the shard that is risked on a crashing executor.
+        unnamed = re.findall(r" (KEY|JOB|NAME|ID)\b", remedy("jobs", hold.reason, hold.names))
+        assert not unnamed or hold.reason == "crashes", hold
     return {f"{hold.kind}/{hold.reason}": hold for hold in holds}
 
 
