@@ -8,9 +8,11 @@ from functools import partial
 
 from coordinator.consensus import ConsensusNode, Membership, UnknownEntry
 from coordinator.core.commands import (
+    AbortHandoffs,
     Applied,
     AssignShards,
     BeginRestore,
+    CloseIncarnation,
     CreateNamespace,
     DeclareShards,
     DeleteNamespace,
@@ -20,9 +22,11 @@ from coordinator.core.commands import (
     Outcome,
     PrepareShards,
     Reason,
+    RecordLoads,
     Refused,
     ResumeBalancer,
 )
+from coordinator.core.model.formats import DESCRIPTIONS_FORMAT
 from coordinator.core.state.prepared import SLICE_SHARDS
 from coordinator.core.state_machine import ClusterState
 from coordinator.runtime.gc_tuning import (
@@ -34,6 +38,7 @@ from coordinator.runtime.gc_tuning import (
     GcTuner,
 )
 from coordinator.runtime.heap import trim_heap
+from coordinator.store.added_fields import limited_to
 from coordinator.store.codec import (
     FORMATS,
     Formats,
@@ -275,7 +280,11 @@ class ReplicatedStore:
         raise TypeError(f"unexpected result of apply: {outcome!r}")
 
     def _encode(self, entry: Entry) -> bytes:
-        payload = self._machine.formats.encode(entry, self.consensus.format_for_all)
+        readable = self.consensus.format_for_all
+        if isinstance(entry, AbortHandoffs | CloseIncarnation | RecordLoads):
+            # What only describes them to operators must not make them wait for an upgrade.
+            entry = limited_to(entry, max(readable, DESCRIPTIONS_FORMAT - 1))
+        payload = self._machine.formats.encode(entry, readable)
         if isinstance(entry, AssignShards | DeclareShards) and self._is_large(entry.namespace):
             return compress_entry(payload)
         return payload

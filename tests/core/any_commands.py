@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 
 from coordinator.core import commands
 from coordinator.core.model.actions import Cordon, Drain
-from coordinator.core.model.balance_series import BalancePoint
+from coordinator.core.model.balance_series import BalancePoint, OwnedBalance
 from coordinator.core.model.drained import BackoffMark
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.jobs import JobRecord
@@ -99,6 +99,8 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "is_idle": (False, True),
     "is_crash": (False, True, True),
     "is_batched": (False, False, True),
+    "has_exited": (False, False, True),
+    "why": ("", "why"),
     "count": (-1, 0, 2, 50),
     "withhold_at": (0, 0, 1, 2, 3),
     "strikes": (0, 1, 2),
@@ -156,7 +158,11 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "is_last": (False, True),
     "lease_s": (0.0, 0.0, 10.0, 60.0),
     "records_result": (False, True, True),
-    "point": (None, _BALANCE_POINT, replace(_BALANCE_POINT, at_ms=2)),
+    "point": (
+        None,
+        _BALANCE_POINT,
+        replace(_BALANCE_POINT, at_ms=2, owned=OwnedBalance(2.0, 1.0, 0.0, 1.0)),
+    ),
 }
 _EPOCHS = (CURRENT_EPOCH,) * 6 + (PREVIOUS_EPOCH, 7, 2**53)
 

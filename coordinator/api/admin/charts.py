@@ -2,12 +2,14 @@
 
 from collections import Counter
 from collections.abc import Mapping
+from dataclasses import asdict
 from heapq import nsmallest
 from itertools import islice
 from math import inf
 from typing import Final
 
 from aiohttp import web
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from coordinator.api.admin.awaited_work import shown_status
@@ -28,6 +30,7 @@ from coordinator.api.schemas.charts import (
     ExecutorColumn,
     FailingShard,
     HeavyShard,
+    OwnedFigures,
     OwnedShards,
     PlacementResponse,
     SeriesPoint,
@@ -136,6 +139,7 @@ def _point_view(point: BalancePoint) -> SeriesPoint:
         best_possible=point.best_possible,
         static_hash=point.static_hash,
         executors=point.executors,
+        owned=UNSET if point.owned is None else OwnedFigures(**asdict(point.owned)),
     )
 
 

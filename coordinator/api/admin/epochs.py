@@ -79,4 +79,5 @@ async def _withdraw_waiting_moves(app: AppContext, name: str, above: int) -> Non
     claims = tuple(Claim(shard.key, shard.epoch) for shard in shards if shard.epoch <= above)
     for start in range(0, len(claims), CLAIMS_MAX):
         batch, at_ms = claims[start : start + CLAIMS_MAX], app.clock.wall_ms()
-        await app.store.execute(AbortHandoffs(namespace=name, claims=batch, at_ms=at_ms))
+        why = "the epoch floor was raised while the move waited for running work"
+        await app.store.execute(AbortHandoffs(namespace=name, claims=batch, at_ms=at_ms, why=why))

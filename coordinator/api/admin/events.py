@@ -43,8 +43,11 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.watches import EVENTS
 
 routes: Final = RouteTable()
-_ABORTED: Final = "it would interrupt running work, its warm-up timed out, or its target closed"
-"""Replaces a stored text that omits withdrawn moves. Rewording that would need a new format."""
+_ABORTED: Final = (
+    "it was not needed and would interrupt running work, its warm-up timed out,"
+    " or its target closed"
+)
+"""Replaces the text that entries before format 9 store, which omits withdrawn moves."""
 PAGE_DEFAULT: Final = 100
 PAGE_MAX: Final = 1000  # Events per page. A full page is about 500 KB.
 _ROWS_PER_EVENT: Final = 4  # What an event in a response costs, in the rows of `ResponsePacer`.

@@ -1,6 +1,6 @@
 """Schemas for the dashboard's charts. Their size does not grow with the number of shards."""
 
-from msgspec import Struct
+from msgspec import UNSET, Struct, UnsetType
 
 from coordinator.api.schemas.balance import HoldView, PauseView
 from coordinator.api.schemas.data_plane import SchedulingStatus
@@ -133,6 +133,15 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     heaviest: list[HeavyShard]  #: Up to 100 assigned shards, heaviest first.
 
 
+class OwnedFigures(Struct, frozen=True, kw_only=True):
+    """Executor utilisation with each moving shard at its present owner."""
+
+    hottest: float  #: Highest executor utilisation.
+    mean: float  #: Mean utilisation.
+    coldest: float  #: Lowest executor utilisation.
+    spread: float  #: Standard deviation of executor utilisation, divided by the mean.
+
+
 class SeriesPoint(Struct, frozen=True, kw_only=True):
     """Executor utilisation at one time, from the shards' mean loads, which hide bursts."""
 
@@ -144,6 +153,8 @@ class SeriesPoint(Struct, frozen=True, kw_only=True):
     best_possible: float | None  #: Lower bound on the highest utilisation.
     static_hash: float | None  #: Highest utilisation under `blake2s(key) % n`.
     executors: int  #: Number of executors.
+    owned: OwnedFigures | UnsetType = UNSET
+    """Present while shards move, because the other loads count them at their next owners."""
 
 
 class CrashPoint(Struct, frozen=True, kw_only=True):

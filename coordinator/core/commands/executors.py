@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from coordinator.core.model.formats import since_format
+from coordinator.core.model.formats import DESCRIPTIONS_FORMAT, since_format
 from coordinator.core.model.types import CloseCause, ExecutorProfile, Incarnation, Placement
 
 
@@ -80,6 +80,8 @@ class CloseIncarnation:
     withhold_at: int = 0
     is_batched: bool = field(default=False, metadata=since_format(2))
     """See `Reservation.is_batched`."""
+    has_exited: bool = field(default=False, metadata=since_format(DESCRIPTIONS_FORMAT))
+    """Whether the event says that the process is known to have exited."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

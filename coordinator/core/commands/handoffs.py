@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.events import StopFailure
-from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, since_format
+from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, DESCRIPTIONS_FORMAT, since_format
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Claim, HandoffStart, Placement
 
@@ -34,6 +34,8 @@ class AbortHandoffs:
     namespace: str
     claims: tuple[Claim, ...]
     at_ms: int
+    why: str = field(default="", metadata=since_format(DESCRIPTIONS_FORMAT))
+    """The detail of their events."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

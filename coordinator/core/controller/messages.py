@@ -113,7 +113,7 @@ _CAUSES: Final[Mapping[Cause, str]] = {
     Cause.BALANCE: "it was moved from {previous} to balance the load",
     Cause.DRAIN: "it was moved here because {previous} was drained",
     Cause.LEAVING: "it was moved here because {previous} left",
-    Cause.LOST: "it was placed here when {previous} was lost: its lease expired",
+    Cause.LOST: "it was placed here when {previous} was lost",
     Cause.PIN: "it was moved to the executor that it is pinned to",
     Cause.OPERATOR: "an operator moved it here from {previous}",
     Cause.RESTART: "{executor} restarted and got its shards back",
@@ -123,7 +123,7 @@ _CAUSES: Final[Mapping[Cause, str]] = {
 }
 
 REMOVALS: Final[Mapping[EventKind, str]] = {
-    EventKind.EXECUTOR_LOST: "{executor} was lost: its lease expired",
+    EventKind.EXECUTOR_LOST: "{executor} was lost",
     EventKind.EXECUTOR_LEFT: "{executor} left",
     EventKind.EXECUTOR_CLOSED: "{executor} was evicted",
 }

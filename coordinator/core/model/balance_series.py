@@ -2,8 +2,10 @@
 
 from collections import deque
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Final
+
+from coordinator.core.model.formats import DESCRIPTIONS_FORMAT, since_format
 
 PAST_MAX: Final = 720
 """Replicated points: 12 hours at one per minute, or 60 KB per namespace."""
@@ -13,8 +15,18 @@ RECENT_MAX: Final = 720
 
 
 @dataclass(frozen=True, slots=True)
+class OwnedBalance:
+    """The figures of a `BalancePoint`, with each moving shard at its present owner."""
+
+    hottest: float
+    mean: float
+    coldest: float
+    spread: float
+
+
+@dataclass(frozen=True, slots=True)
 class BalancePoint:
-    """The utilization of a namespace's executors at one time."""
+    """The executors' utilization at one time. A moving shard counts at its next owner."""
 
     at_ms: int
     hottest: float
@@ -27,6 +39,8 @@ class BalancePoint:
     """The highest utilization under an optimal placement, if known."""
     static_hash: float | None = None
     """The highest utilization under static hashing, if known."""
+    owned: OwnedBalance | None = field(default=None, metadata=since_format(DESCRIPTIONS_FORMAT))
+    """Set while shards move."""
 
 
 def append_point(past: Sequence[BalancePoint], point: BalancePoint) -> tuple[BalancePoint, ...]:

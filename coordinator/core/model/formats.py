@@ -23,6 +23,8 @@ UNSAVED_FORMAT: Final = 8
 """Tells later leaders which executors have overdue changes."""
 CLEAN_STOPS_FORMAT: Final = 9
 """Records the stops that owners confirm as clean."""
+DESCRIPTIONS_FORMAT: Final = 9
+"""Tells operators why a move was aborted, that a process has exited, and where moving load was."""
 
 
 def since_format(number: int) -> dict[str, int]:

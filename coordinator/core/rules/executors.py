@@ -299,7 +299,8 @@ def close(txn: Transaction, command: CloseIncarnation) -> Outcome:
         return Applied(resource=record.id, count=len(txn.shards))
     txn.closed.append((record.id, record.incarnation, command.cause))
     cause = Cause.LEAVING if command.cause is CloseCause.LEFT else Cause.LOST
-    _emit_closed(txn, record, command.cause, command.at_ms)
+    reason = "its process has exited" if command.has_exited else ""
+    _emit_closed(txn, record, command.cause, command.at_ms, reason)
     reserves = command.reserve_s > 0.0 and reservations.may_reserve(txn, record)
     is_whole = reserves and not command.is_batched
     removal = _start_removal(command, command.cause)
@@ -318,13 +319,16 @@ _CLOSE_EVENTS: Final = {
 }
 
 
-def _emit_closed(txn: Transaction, record: Executor, cause: CloseCause, at_ms: int) -> None:
+def _emit_closed(
+    txn: Transaction, record: Executor, cause: CloseCause, at_ms: int, reason: str = ""
+) -> None:
     txn.emit(
         _CLOSE_EVENTS[cause],
         at_ms,
         executor=record.id,
         host=record.profile.host,
         cause=cause,
+        reason=reason,
         detail=record.incarnation,
         count=len(txn.base.owned(record.id)),
     )

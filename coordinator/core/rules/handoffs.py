@@ -164,7 +164,7 @@ def abort(txn: Transaction, command: AbortHandoffs) -> Outcome:
     for claim in command.claims:
         shard = _in_handoff(txn, claim)
         if shard is not None and shard.fate is None:
-            return_to_owner(txn, shard, command.at_ms, why=ABORTED_BY_LEADER)
+            return_to_owner(txn, shard, command.at_ms, why=command.why or ABORTED_BY_LEADER)
             count += 1
     return Applied(count=count)
 

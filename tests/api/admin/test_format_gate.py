@@ -13,12 +13,13 @@ urgent moves ("all") or not ("tuning").
 """
 
 import contextlib
+import copy
 from unittest.mock import ANY, Mock
 
 import pytest
 
 from coordinator.core.commands import UnparkShard
-from coordinator.core.model.formats import BASE_FORMAT
+from coordinator.core.model.formats import BASE_FORMAT, DESCRIPTIONS_FORMAT
 from coordinator.core.tracking.in_flight import is_fixed
 from coordinator.store.codec import FORMATS
 from tests.api.admin.crashing_executors import CrashingExecutors
@@ -224,3 +225,27 @@ async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_actio
         assert (await leader.store.execute(automatic_unpark)).count == 1
         actions = (await api.get(f"{ns_path}/events?orders=true")).body["events"]
         assert actions[-1]["kind"] == "shard_parked"
+
+
+async def test_a_failover_does_not_wait_for_the_format_that_describes_it(cluster: UpgradingCluster):
+    older = copy.copy(FORMATS)
+    older.newest = DESCRIPTIONS_FORMAT - 1
+    for name, formats in (("n1", FORMATS), ("n2", FORMATS), ("n3", older)):
+        await cluster.start_node(name, formats)
+    await cluster.wait_until_ready("n1")
+    await cluster.transfer_leadership_to("n1")
+    async with api_client(cluster.nodes["n1"]) as api:
+        await api.request("PUT", JOBS, {"kind": "open"})
+        await close_claim_window(cluster.nodes.values(), "jobs")
+
+        async def reason_for_losing(name):
+            await api.join(JOBS, name, incarnation="a")
+            await api.request("DELETE", f"{JOBS}/executors/{name}?incarnation=a&exited=true")
+            path = f"{JOBS}/events?kind=executor_lost&executor={name}"
+            return (await api.get_until(path, lambda body: body["events"]))["events"][0]["reason"]
+
+        assert await reason_for_losing("e1") == ""
+        assert cluster.state.format < DESCRIPTIONS_FORMAT
+        await cluster.stop_node("n3")
+        await cluster.upgrade_n3()
+        assert await reason_for_losing("e2") == "its process has exited"

@@ -44,5 +44,10 @@ async def test_a_reported_exit_ends_the_lease_of_that_incarnation_only(api: ApiC
     await until(repeated_report_says_gone)
     assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
     # The exit counts as a crash against the shard that was running.
-    (strike,) = (await api.get(f"{ns_path}/shards/a")).body["strikes"]
-    assert strike["kind"] == "crash"
+    shard = (await api.get(f"{ns_path}/shards/a")).body
+    assert [strike["kind"] for strike in shard["strikes"]] == ["crash"]
+    # Operators look for a freeze or a network fault after an expiry.
+    (event,) = (await api.get(f"{ns_path}/events?kind=executor_lost")).body["events"]
+    assert (event["cause"], event["reason"]) == ("expired", "its process has exited")
+    assert shard["why_here"].endswith("e1 was lost: its process has exited")
+    assert "lease expired" not in str(shard["history"])

@@ -8,7 +8,8 @@ from coordinator.core.controller.placement.fleet_summary import (
     build_fleet,
     load_distribution,
 )
-from coordinator.core.model.balance_series import BalancePoint
+from coordinator.core.controller.placement.owned_loads import owned_loads
+from coordinator.core.model.balance_series import BalancePoint, OwnedBalance
 from coordinator.core.planner import FleetStats, ShardLoads, fleet_stats, run_to_completion
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
@@ -53,6 +54,10 @@ def _sample_loads(namespace: NamespaceState, soft: SoftState, now: float, at_ms:
     bound = None if plan is None else plan.bound.max
     if len(namespace.shards) > RECOUNT_MAX and plan is not None:
         figures = plan.before
+        # Only a drain moves enough of so many shards to be worth a recount.
+        fleet = (
+            build_fleet(namespace, soft, now) if namespace.drains and namespace.in_flight else None
+        )
     else:
         fleet = build_fleet(namespace, soft, now)
         distribution = load_distribution(fleet)
@@ -60,7 +65,18 @@ def _sample_loads(namespace: NamespaceState, soft: SoftState, now: float, at_ms:
         if len(namespace.shards) <= BOUND_MAX:
             bound = _bound(namespace, soft, fleet)
     soft.samples.sampled_at = now
-    soft.samples.recent.add(_point(namespace, soft, figures, bound, at_ms))
+    point = _point(namespace, soft, figures, bound, at_ms)
+    if fleet is not None and namespace.in_flight:
+        point = replace(point, owned=_owned_balance(namespace, soft, fleet))
+    soft.samples.recent.add(point)
+
+
+def _owned_balance(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> OwnedBalance:
+    at_owners = replace(fleet, loads=owned_loads(namespace, soft, fleet.loads))
+    figures = load_distribution(at_owners).figures
+    return OwnedBalance(
+        figures.hottest_utilisation, figures.mean, figures.coldest_utilisation, figures.spread
+    )
 
 
 def _bound(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> float | None:

@@ -15,7 +15,11 @@ from coordinator.core.commands import (
 )
 from coordinator.core.controller.failures.cut_offs import gives_up_busy_shards
 from coordinator.core.controller.failures.failed_jobs import is_about_to_fail
-from coordinator.core.controller.moves.withdrawals import should_withdraw
+from coordinator.core.controller.moves.withdrawals import (
+    TARGET_CLOSED,
+    drains_ended_since,
+    why_withdraw,
+)
 from coordinator.core.controller.ownership.mass_failure import is_withheld
 from coordinator.core.model.actions import Target
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
@@ -27,6 +31,9 @@ from coordinator.core.tracking.stats import HandoffId
 
 CLAIMS_MAX = 500
 """Shards per command: 500 keys of 256 bytes fit in a quarter of a log entry."""
+
+_TRACKING_DELAY_S: Final = 1.0
+"""A handoff may be this old when a step first sees it."""
 
 
 def plan_deadlines(
@@ -42,14 +49,16 @@ def plan_deadlines(
     late = {
         handoff for handoff, (_, since) in soft.handoffs.open.items() if now >= since + timeout_s
     }
-    aborted = _withdraw(namespace, soft, now)
+    aborted = _withdraw(namespace, soft, now, at_ms)
     hung: list[HandoffId] = []
     withheld = _withheld(namespace, soft, now)
     spared = withheld | _in_time(namespace, soft, now) | {*aborted}
     for handoff, (state, _) in sorted(soft.handoffs.open.items()):
         if state is ShardState.PREPARING:
-            if handoff in late or not _is_target_open(namespace, handoff):
-                aborted.append(handoff)
+            if not _is_target_open(namespace, handoff):
+                aborted.setdefault(handoff, TARGET_CLOSED)
+            elif handoff in late:
+                aborted.setdefault(handoff, "its target did not warm up in time")
         elif handoff in late and handoff not in soft.handoffs.overdue and handoff not in spared:
             hung.append(handoff)
     over = sorted(
@@ -60,8 +69,9 @@ def plan_deadlines(
     )
     name = namespace.info.name
     commands: list[Command] = []
-    if aborted:
-        commands.append(AbortHandoffs(namespace=name, claims=_claims(aborted), at_ms=at_ms))
+    for why in dict.fromkeys(aborted.values()):
+        claims = _claims([handoff for handoff in aborted if aborted[handoff] == why])
+        commands.append(AbortHandoffs(namespace=name, claims=claims, at_ms=at_ms, why=why))
     if hung:
         commands.append(MarkOverdue(namespace=name, claims=_claims(hung), at_ms=at_ms))
     if over:
@@ -72,21 +82,30 @@ def plan_deadlines(
     return commands
 
 
-def _withdraw(namespace: NamespaceState, soft: SoftState, now: float) -> list[HandoffId]:
-    """Choose the waiting moves to withdraw, and keep balancing from repeating them at once."""
+def _withdraw(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> dict[HandoffId, str]:
+    """Choose the waiting moves to withdraw, with why, and keep balancing from repeating them."""
     soft.work.expire_withdrawals(now)
     unlisted = soft.key_lists.bans()  # such a shard cannot stay with its owner
     moves = soft.work.moves_with_work(namespace)
     moves = [shard for shard in moves if shard.executor not in unlisted.get(shard.key, ())]
     moves = [shard for shard in moves if not is_about_to_fail(soft, shard)]
     cut_off = {name for name in soft.cut_off if gives_up_busy_shards(soft, name)}
-    shards = [shard for shard in moves if should_withdraw(namespace, shard, cut_off)]
+    shards = [shard for shard in moves if why_withdraw(namespace, shard, cut_off)]
+    if not shards:
+        return {}
     for shard in shards:
         soft.work.record_withdrawal(shard.key, now)
         if shard.next_cause is Cause.BALANCE:  # the shard has not moved after all
             soft.balancer.cooldown_until.pop(shard.key, None)
             soft.exclusions.repeat_probe(shard.target or "")
-    return sorted((shard.key, shard.epoch) for shard in shards)
+    began_at = min(since for _, since in soft.handoffs.open.values())
+    ended = drains_ended_since(namespace, at_ms - 1000 * (now - began_at + _TRACKING_DELAY_S))
+    return {
+        (shard.key, shard.epoch): why_withdraw(namespace, shard, cut_off, ended)
+        for shard in sorted(shards, key=lambda shard: shard.key)
+    }
 
 
 def next_deadline(namespace: NamespaceState, soft: SoftState, now: float) -> float | None:

@@ -133,6 +133,7 @@ def record_exit(
     record = namespace.executors.get(exited.executor)
     if record is None or exited.incarnation not in (record.incarnation, record.predecessor):
         return False
+    soft.leases.record_exit(record.id, exited.incarnation, now)
     count_against_executor(namespace, soft, record.id, exited.incarnation, now)
     if namespace.info.mass_failure is not None:
         return True
@@ -361,6 +362,7 @@ def _bare_close(
         at_ms=at_ms,
         reserve_s=reserve_s,
         is_batched=reserve_s > 0.0 and shards > UNBATCHED_MAX,
+        has_exited=soft.leases.has_exited(record.id, record.incarnation),
     )
 
 

@@ -21,6 +21,7 @@ class _Lease:
     deadline: float
     renewed_at: float
     is_crash_counted: bool = False
+    exit_reported_at: float = -inf
     closers: list[object] = field(default_factory=list)
     """In-flight proposals that would end the lease. Any of them blocks renewal."""
 
@@ -112,6 +113,16 @@ class LeaseTracker:
             self._enqueue(now, (executor, incarnation))
             if self._incarnations[executor] == [incarnation]:
                 self._exited.add(executor)
+
+    def record_exit(self, executor: str, incarnation: str, now: float) -> None:
+        """Note that an incarnation's process has provably exited, even if its lease stays."""
+        if (lease := self._leases.get((executor, incarnation))) is not None:
+            lease.exit_reported_at = now
+
+    def has_exited(self, executor: str, incarnation: str) -> bool:
+        """Whether an exit was reported, and no heartbeat has contradicted that."""
+        lease = self._leases.get((executor, incarnation))
+        return lease is not None and lease.exit_reported_at >= lease.renewed_at
 
     def lease_end(self, received_at: float, ttl_s: float) -> float:
         """When a lease granted at `received_at` has expired even on the slowest clock."""

@@ -10,6 +10,8 @@ utilisation of the hottest executor.
 The load checkpoint is the leader's periodic copy of its shard loads in the replicated state.
 """
 
+from dataclasses import astuple
+
 import pytest
 
 from coordinator.core import commands
@@ -141,6 +143,22 @@ def test_one_point_per_minute_is_stored_and_survives_an_election() -> None:
     assert balanced.soft_state.samples.recent.newest is None
     stored = balanced.namespace.saved_loads.past
     assert balanced.soft_state.samples.recent.merged_with(stored, since_ms=0) == list(past)
+
+
+@pytest.mark.parametrize("is_large", [False, True])
+def test_a_sample_also_counts_moving_shards_at_their_owners(is_large, monkeypatch) -> None:
+    world = world_with_uneven_loads().run_for(seconds=60.0)
+    before = world.soft_state.samples.recent.newest
+    assert before.owned is None
+    if is_large:
+        monkeypatch.setattr(sampling, "RECOUNT_MAX", 10)
+    world.executors["e1"].working = set(world.keys_owned_by("e1"))
+    world.apply_command(cmd.drain("e1"))
+    point = world.run_for(PERIOD_S + SAMPLE_S).namespace.saved_loads.past[-1]
+    assert point.mean == pytest.approx(before.mean * 4 / 3)
+    assert astuple(point.owned) == pytest.approx(
+        (before.hottest, before.mean, before.coldest, before.spread)
+    )
 
 
 def test_an_empty_fleet_is_not_sampled() -> None:

@@ -10,10 +10,10 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.controller.moves.deadlines import plan_deadlines
-from coordinator.core.controller.moves.withdrawals import should_withdraw
+from coordinator.core.controller.moves.withdrawals import why_withdraw
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.shard import Cause, ShardState
-from coordinator.core.model.types import HandoffStart
+from coordinator.core.model.types import HandoffStart, TargetKind
 from coordinator.core.state.assignments import release_cause
 from coordinator.core.tracking.in_flight import free_handoffs
 from coordinator.core.tracking.intake import record_heartbeat
@@ -95,6 +95,7 @@ def test_the_move_of_a_busy_shard_is_withdrawn_even_if_its_owner_has_not_seen_it
     record_heartbeat(namespace, soft, build_heartbeat(busy=("0",)))
     (command,) = plan_deadlines(namespace, soft, NOW + 100, AT_MS)  # instead of marking it overdue
     assert isinstance(command, commands.AbortHandoffs)
+    assert command.why == "balancing never interrupts running work"
 
 
 def test_a_drain_waits_through_elections_without_using_its_limit_or_looking_stuck():
@@ -125,9 +126,24 @@ def test_a_drain_waits_through_elections_without_using_its_limit_or_looking_stuc
     world.run_until(is_drain_finished, within_s=1)
 
 
+def apply_now(world, command):
+    world.apply_command(replace(command, at_ms=world.wall_ms))
+
+
+def on_host(world, command):
+    host = world.namespace.executors[command.target].profile.host
+    return replace(command, kind=TargetKind.HOST, target=host)
+
+
 ACTIONS = {
     "drain": lambda world, _: world.apply_command(cmd.drain("e1")),
-    "undrain": lambda world, _: world.apply_command(cmd.undrain("e1")),
+    "undrain": lambda world, _: apply_now(world, cmd.undrain("e1")),
+    "drain_host": lambda world, _: world.apply_command(on_host(world, cmd.drain("e1"))),
+    "undrain_host": lambda world, _: apply_now(world, on_host(world, cmd.undrain("e1"))),
+    "drain_briefly": lambda world, _: apply_now(
+        world, replace(cmd.drain("e1"), until_ms=world.wall_ms + 65_000)
+    ),
+    "wait": lambda *_: None,
     "pin": lambda world, key: world.apply_command(cmd.pin(key, "e2")),
     "pin_to_owner": lambda world, key: world.apply_command(cmd.pin(key, "e1")),
     "unpin": lambda world, key: world.apply_command(cmd.unpin(key)),
@@ -142,20 +158,22 @@ ACTIONS = {
 
 
 @pytest.mark.parametrize(
-    ("start", "change"),
+    ("start", "change", "why"),
     [
-        ("drain", "undrain"),
-        ("drain", "pin_to_owner"),
-        ("drain", "cordon_target"),
-        ("drain", "crash_target"),
-        ("pin", "unpin"),
-        ("move", "pin_to_owner"),
-        ("move", "cordon_target"),
-        ("lower_ceiling", "raise_ceiling"),
-        ("lower_ceiling", "remove_ceiling"),
+        ("drain", "undrain", "its owner was undrained"),
+        ("drain_host", "undrain_host", "its owner was undrained"),
+        ("drain_briefly", "wait", "the drain expired"),
+        ("drain", "pin_to_owner", "the shard was pinned to its owner"),
+        ("drain", "cordon_target", "its target takes no shards"),
+        ("drain", "crash_target", "the target is gone"),
+        ("pin", "unpin", "the shard's pin was removed"),
+        ("move", "pin_to_owner", "the shard was pinned to its owner"),
+        ("move", "cordon_target", "its target takes no shards"),
+        ("lower_ceiling", "raise_ceiling", "the move is not needed"),
+        ("lower_ceiling", "remove_ceiling", "the move is not needed"),
     ],
 )
-def test_a_required_move_is_withdrawn_when_it_loses_its_reason_or_its_target(start, change):
+def test_a_required_move_is_withdrawn_when_it_loses_its_reason_or_its_target(start, change, why):
     world = world_with_work_on_e1(executors=2, shards=4)
     key = world.keys_owned_by("e1")[0]
     ACTIONS[start](world, key)
@@ -167,6 +185,8 @@ def test_a_required_move_is_withdrawn_when_it_loses_its_reason_or_its_target(sta
     world.run_for(seconds=15)
     assert key not in world.namespace.in_flight
     assert world.executors["e1"].running[key] == world.epochs[key] > shard.epoch
+    (event,) = (e for e in world.namespace.events if (e.kind, e.shard) == ("handoff_aborted", key))
+    assert event.detail.startswith(why)
 
 
 def test_a_drain_chooses_another_target_for_a_waiting_move_whose_target_closes():
@@ -184,9 +204,9 @@ def test_no_move_is_withdrawn_from_a_leaving_owner():
     optional = (
         world.run_for(seconds=5).namespace.outgoing("e1")[0].replace(next_cause=Cause.BALANCE)
     )
-    assert should_withdraw(world.namespace, optional)
+    assert why_withdraw(world.namespace, optional)
     apply_ok(world.state, cmd.announce_leaving("e1"))
-    assert not should_withdraw(world.namespace, optional)
+    assert not why_withdraw(world.namespace, optional)
 
 
 def test_parking_ends_the_wait_of_a_move():
