@@ -20,6 +20,7 @@ from shard_coordinator.stored.codec.differences import (
 from shard_coordinator.stored.codec.field_warnings import FieldWarnings
 from shard_coordinator.stored.codec.fingerprints import fingerprint
 from shard_coordinator.stored.codec.parts import SEQUENCES, parts_of
+from shard_coordinator.stored.codec.stand_ins import with_stand_ins
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 
@@ -81,11 +82,12 @@ class UserCodec(Codec):
         """See `Codec`. It also raises if the snapshot cannot be loaded."""
         self.check_loaded(value, snapshot, self.decode(snapshot))
 
-    def check_loaded(self, value: Any, snapshot: bytes, loaded: Any) -> None:
-        """Do the part of `check` that follows the load."""
+    def check_loaded(self, value: Any, snapshot: bytes, loaded: Any) -> bool:
+        """Do the part of `check` that follows the load. Return whether the load differs."""
         has_differences = self.warn_of_differences(value, loaded)
         if has_differences or MASK in snapshot:  # the value's own `==` may ignore its secrets
             require_true_row(value, loaded, [])
+        return has_differences
 
     def check_unchanged(self, value: Any, snapshot: bytes) -> None:
         """See `Codec`."""
@@ -158,6 +160,7 @@ class PlainJson(Codec):
         self._nested_count = 0
         """The most converted parts of any snapshot that may have had a dict or a secret."""
         self._writes = 0
+        self._is_repeatable = True  # a record in the value may have a serializer that encrypts
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
@@ -182,12 +185,20 @@ class PlainJson(Codec):
         codec = PlainJson(self._warnings)
         return codec, codec.encode(value)
 
+    def is_repeatable(self, snapshot: bytes) -> bool:  # noqa: ARG002 - the last check has decided
+        """See `Codec`."""
+        return self._is_repeatable
+
     def check(self, value: Any, snapshot: bytes) -> None:
         """See `Codec`."""
+        again = snapshot
         if self._nested_count > _FEW_CONVERSIONS or (self._has_converted and MASK in snapshot):
             require_true_row(value, self.decode(snapshot), [])
+            if with_stand_ins(value) is not value:
+                again = json_values.encode(value)
         elif self._nested_count:  # `encode` has seen the keys of the dicts outside these parts
-            json_values.encode(value, _require_true_form)
+            again = json_values.encode(value, _require_true_form)
+        self._is_repeatable = again == snapshot or again == json_values.encode(value)
         if len(snapshot) < LARGE_BYTES or self._writes % _LARGE_WRITES_PER_CHECK == 0:
             for path, part in differences(value, self.decode(snapshot), []):
                 if isinstance(part, _CONVERTED_BY_ORJSON):

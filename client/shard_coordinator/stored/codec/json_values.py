@@ -9,8 +9,8 @@ value, and only those that it rejects are converted.
 """
 
 import enum
-import functools
 import json  # noqa: TID251 - see above
+import math
 import re
 import sys
 import uuid
@@ -20,14 +20,18 @@ from typing import Any, Final
 
 import msgspec
 
+from shard_coordinator.stored.codec import plain_values
+from shard_coordinator.stored.codec.stand_ins import with_stand_ins
+
 Path = list[str | int]
 OnConversion = Callable[[Path, str, Any], None]
 """Gets the path and a description of a part that will come back as another type, and the part."""
 
-JSON_SCALARS: Final = {str, int, float, bool, type(None)}
+JSON_SCALARS: Final = plain_values.JSON_SCALARS
 JSON_CONTAINERS: Final = {dict, list}
 _SCALAR_CLASSES: Final = (str, int, float)
 _NON_FINITE: Final = re.compile(rb"\xcb[\x7f\xff][\xf0-\xff]")  # such a float in MessagePack
+_NON_ASCII: Final = re.compile(r"[^\x00-\x7f]+")
 _PIECE_ITEMS: Final = 64
 _PIECE_DEPTH_MAX: Final = 8  # each level may serialise all that is below it once more
 
@@ -49,24 +53,33 @@ def encode(value: Any, on_conversion: OnConversion = _ignore) -> bytes:
 
 
 def _dump(value: Any) -> bytes:
-    text = _strict_dumps(allow_subclasses=True)(value)
-    if b"null" in text and _NON_FINITE.search(msgspec.msgpack.encode(value)):
+    text = plain_values.dumps(value)
+    if _has_lost_float(value, text):
         return _dump_slowly(value)
     return bytes(memoryview(text))  # the original keeps a buffer of at least 4 KB
 
 
+def _has_lost_float(value: Any, text: bytes) -> bool:
+    return b"null" in text and bool(_NON_FINITE.search(msgspec.msgpack.encode(value)))
+
+
+def encode_typed(value: Any, levels: float) -> bytes:
+    """Like `encode(to_builtins(...))`, but three times as fast, and two keys may become one.
+
+    Raises TypeError for a part that msgspec does not know, such as a Pydantic model.
+    """
+    ready = with_stand_ins(value, levels)
+    try:
+        text = msgspec.json.encode(ready)
+        if not _has_lost_float(ready, text):
+            return bytes(memoryview(text))  # without the spare room of its buffer
+    except UnicodeError, OverflowError:  # a lone surrogate, or an integer above 64 bits
+        pass
+    return encode(to_builtins(ready, 0))
+
+
 def _dump_slowly(value: Any) -> bytes:
-    return json.dumps(value, separators=(",", ":"), default=to_builtins).encode()
-
-
-@functools.cache
-def _strict_dumps(*, allow_subclasses: bool) -> Callable[[Any], bytes]:
-    import orjson  # noqa: PLC0415 - importing the kit does not load it
-
-    option = orjson.OPT_PASSTHROUGH_DATETIME | orjson.OPT_PASSTHROUGH_DATACLASS
-    if not allow_subclasses:
-        option |= orjson.OPT_PASSTHROUGH_SUBCLASS
-    return functools.partial(orjson.dumps, option=option)
+    return json.dumps(with_stand_ins(value), separators=(",", ":"), default=to_builtins).encode()
 
 
 def decode(text: str | bytes) -> Any:
@@ -77,14 +90,21 @@ def decode(text: str | bytes) -> Any:
         return json.loads(text)
 
 
+def with_escapes(text: bytes) -> bytes:
+    """Return a JSON text of the same value in ASCII."""
+    if text.isascii():
+        return text
+    return _NON_ASCII.sub(lambda found: json.dumps(found[0])[1:-1], text.decode()).encode()
+
+
 def raw_members(text: bytes | msgspec.Raw) -> dict[str, Any]:
     """Return the text of each member of a JSON object. Raises ValueError, also for a NaN."""
     return msgspec.json.decode(text, type=dict[str, msgspec.Raw])
 
 
-def to_builtins(value: Any) -> Any:
+def to_builtins(value: Any, levels: float = math.inf) -> Any:
     """Return the fields of a dataclass, `Struct` or Pydantic model, or the text of a date."""
-    return msgspec.to_builtins(value, enc_hook=_dump_other)
+    return msgspec.to_builtins(with_stand_ins(value, levels), enc_hook=_dump_other)
 
 
 def dump_model(model: Any) -> Any:
@@ -124,7 +144,9 @@ def _dump_other(value: Any) -> Any:
 def _json_form(value: Any, path: Path, on_conversion: OnConversion) -> Any:
     form: Any
     if isinstance(value, dict):
-        form = value.copy() if type(value) is dict else dict(value.items())  # for threads
+        form = (
+            value.copy() if type(value) is dict else plain_values.in_own_order(value)
+        )  # for threads
         steps: Any = list(form)
     elif isinstance(value, list | tuple):
         form = list(value)
@@ -153,13 +175,8 @@ def _steps_of_rejected_pieces(form: Any, steps: Sequence[Any], path: Path) -> It
 
 def _is_json(part: Any, path: Path) -> bool:
     """Whether the part is known to need no conversion."""
-    if type(part) not in JSON_CONTAINERS or len(path) >= _PIECE_DEPTH_MAX:
-        return False
-    try:
-        _strict_dumps(allow_subclasses=False)(part)  # orjson ignores an `OrderedDict`'s own order
-    except TypeError:
-        return False
-    return True
+    is_tried = type(part) in JSON_CONTAINERS and len(path) < _PIECE_DEPTH_MAX
+    return is_tried and plain_values.is_plain(part)
 
 
 def _convert(part: Any, path: Path, on_conversion: OnConversion) -> Any:

@@ -4,12 +4,11 @@ import dataclasses
 import enum
 import inspect
 import typing
-from collections.abc import Iterator
 from typing import Any, Final
 
-import msgspec
 from msgspec import inspect as infos
 
+from shard_coordinator.stored.codec.annotations import types_in
 from shard_coordinator.stored.codec.parts import Plan
 from shard_coordinator.stored.codec.pydantic_schemas import is_declarative_model, model_plan
 
@@ -46,7 +45,7 @@ def _plan(info: Any, records: dict[int, Plan]) -> Plan:
 def _has_independent_items(info: infos.ListType | infos.DictType) -> bool:
     if info.min_length is not None or info.max_length is not None:
         return False
-    nested = list(_types_in(info))
+    nested = list(types_in(info))
     is_slow = any(isinstance(one, _SLOW_TO_LOAD) for one in nested)
     return is_slow and not any(map(_runs_user_code, nested))
 
@@ -74,16 +73,3 @@ def _is_plain_dataclass(kind: Any) -> bool:
         inspect.isdatadescriptor(member) and not inspect.ismemberdescriptor(member)
         for member in members
     )
-
-
-def _types_in(info: Any) -> Iterator[Any]:
-    """Yield the type, and each that is nested in it."""
-    unseen, seen = [info], set()
-    while unseen:
-        node = unseen.pop()
-        if isinstance(node, tuple):
-            unseen += node
-        elif isinstance(node, infos.Type | infos.Field) and id(node) not in seen:
-            seen.add(id(node))
-            yield node
-            unseen += msgspec.structs.astuple(node)

@@ -1,12 +1,10 @@
 """Reads from a Pydantic model's core schema where user code takes part in a save or a load."""
 
-from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
 from shard_coordinator.stored.codec.json_values import has_stock_method
 from shard_coordinator.stored.codec.parts import Plan
-
-Schema = Mapping[str, Any]
+from shard_coordinator.stored.codec.schema_nodes import Schema, definitions_in, nodes, text_at
 
 _CONTAINERS: Final[dict[Any, Plan]] = {"list": list, "dict": dict}
 _WRAPPERS: Final = {"definitions", "default", "nullable"}
@@ -27,30 +25,26 @@ def has_serializer(kind: type) -> bool:
     """Whether this is a Pydantic model that may call a function to serialise one of its parts."""
     if not getattr(kind, "__pydantic_complete__", True):  # its schema is not built yet
         return True
-    nodes = _nodes(getattr(kind, "__pydantic_core_schema__", None), {})
-    return any("serialization" in node for node in nodes)
+    schema = getattr(kind, "__pydantic_core_schema__", None)
+    return any("serialization" in node for node in nodes(schema, {}))
 
 
 def model_plan(kind: Any) -> Plan:
     """Return the plan of a Pydantic model, or None for any other class."""
     schema = _stock_schema(kind)
-    return None if schema is None else _plan(schema, _definitions(schema), {})
+    return None if schema is None else _plan(schema, definitions_in(schema), {})
 
 
 def is_declarative_model(kind: Any) -> bool:
     """Whether this is a Pydantic model whose saves and loads run no user code."""
     schema = _stock_schema(kind)
-    return schema is not None and _is_declarative(schema, _definitions(schema))
+    return schema is not None and _is_declarative(schema, definitions_in(schema))
 
 
 def _stock_schema(kind: Any) -> Any:
     """Return the schema if it is built, and if no overridden method can depart from it."""
     is_stock = all(has_stock_method(kind, name) for name in ("model_dump", "model_validate_json"))
     return kind.__pydantic_core_schema__ if is_stock and kind.__pydantic_complete__ else None
-
-
-def _definitions(schema: Schema) -> Schema:
-    return {node["ref"]: node for node in _nodes(schema, {}) if _text(node, "ref")}
 
 
 def _plan(schema: Schema, definitions: Schema, models: dict[type, Plan]) -> Plan:
@@ -71,7 +65,7 @@ def _plan(schema: Schema, definitions: Schema, models: dict[type, Plan]) -> Plan
         return {name: plan for name, plan in plans.items() if plan} or None
     if "min_length" in schema or "max_length" in schema:
         return None
-    has_models = any(_text(node, "type") == "model" for node in _nodes(schema, definitions))
+    has_models = any(text_at(node, "type") == "model" for node in nodes(schema, definitions))
     if has_models and _is_declarative(schema, definitions):  # other items load fast enough
         return _CONTAINERS.get(schema["type"])
     return None
@@ -84,14 +78,14 @@ def _has_dependent_fields(schema: Schema, definitions: Schema) -> bool:
         if not isinstance(alias, str) or (alias != name and alias in schema["fields"]):
             return True
     return any(
-        _text(node, "type") in _READS_FIELDS or node.get("default_factory_takes_data")
-        for node in _nodes(schema, definitions)
+        text_at(node, "type") in _READS_FIELDS or node.get("default_factory_takes_data")
+        for node in nodes(schema, definitions)
     )
 
 
 def _is_declarative(schema: Schema, definitions: Schema) -> bool:
-    for node in _nodes(schema, definitions):
-        kind = _text(node, "type")
+    for node in nodes(schema, definitions):
+        kind = text_at(node, "type")
         if kind is not None and (kind not in _DECLARATIVE or _has_hook(node)):
             return False
         if isinstance(node.get("validation_alias"), list):  # an unknown field may feed it
@@ -101,26 +95,3 @@ def _is_declarative(schema: Schema, definitions: Schema) -> bool:
 
 def _has_hook(schema: Schema) -> bool:
     return any(map(schema.get, _HOOKS)) or callable(schema.get("discriminator"))
-
-
-def _text(node: Schema, key: str) -> str | None:
-    """A node may also be a dict of fields or a default, with any content under the key."""
-    content = node.get(key)
-    return content if isinstance(content, str) else None
-
-
-def _nodes(schema: Any, definitions: Schema) -> Iterator[Schema]:
-    """Yield each mapping in the schema, and in the definitions that it refers to."""
-    unseen, seen = [schema], set()
-    while unseen:
-        node = unseen.pop()
-        if id(node) in seen:
-            continue
-        seen.add(id(node))
-        if isinstance(node, Mapping):
-            yield node
-            unseen += node.values()
-            if reference := _text(node, "schema_ref"):
-                unseen.append(definitions.get(reference))
-        elif isinstance(node, list | tuple):
-            unseen += node

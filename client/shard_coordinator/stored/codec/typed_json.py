@@ -1,21 +1,18 @@
 """The codec of a `SqlStore` that has a `type`."""
 
 import functools
-import inspect
-import sys
-from collections.abc import Callable
 from typing import Any, Final
 
-import msgspec
-
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.annotations import classes_in
+from shard_coordinator.stored.codec import json_values, pydantic_dataclasses, typed_loads
+from shard_coordinator.stored.codec.annotations import classes_in, without_alias
 from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.codec.differences import differences
 from shard_coordinator.stored.codec.field_warnings import FieldWarnings
+from shard_coordinator.stored.codec.outlines import levels_of
 from shard_coordinator.stored.codec.parts import Plan
 from shard_coordinator.stored.codec.plans import plan_for
 from shard_coordinator.stored.codec.pydantic_schemas import has_serializer
+from shard_coordinator.stored.codec.stand_ins import with_stand_ins
 from shard_coordinator.stored.codec.typed_keys import KeyWithUnknownFields, TypedCodec, TypedKey
 from shard_coordinator.stored.codec.unknown_fields import UnknownFields, has_more
 
@@ -25,14 +22,16 @@ class TypedJson(TypedCodec):
 
     def __init__(self, kind: Any, *, keep_unknown: bool = True) -> None:
         super().__init__("declare its exact type, without `exclude`")
-        try:
-            msgspec.inspect.type_info(kind)
-        except (TypeError, NameError) as error:
-            raise TypeError(f"`type` cannot be loaded from JSON: {error}") from error
-        self._kind: Final = kind
-        self._decode: Final = _decoder(kind)
+        self._kind: Final = without_alias(kind)
+        self._decode: Final = typed_loads.decoder(kind)
+        self._is_pydantic_dataclass: Final = typed_loads.is_pydantic_dataclass(kind)
+        self._levels: Final = levels_of(self._kind)
+        self._has_only_known_parts = True  # to msgspec, in all values so far
         classes = set(classes_in(kind, set()))
         self.has_serializers = any(map(has_serializer, classes))
+        is_pydantic = self._is_pydantic_dataclass or hasattr(self._kind, "model_fields")
+        if not is_pydantic and any(map(pydantic_dataclasses.custom_fields, classes)):
+            self.prefix = typed_loads.NEW_ROW_PREFIX
         self._losses: Final = FieldWarnings(
             "unknown_fields_dropped",
             "their record was removed, or replaced by another; to keep them, change it in place",
@@ -47,17 +46,32 @@ class TypedJson(TypedCodec):
     @functools.cached_property
     def plan(self) -> Plan:
         """See `TypedCodec`. Pydantic may not build its schema before the first load."""
-        return plan_for(self._kind)
+        return None if self._is_pydantic_dataclass else plan_for(self._kind)
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
+        return self.prefix + self._encode(value)
+
+    def _encode(self, value: Any) -> bytes:
+        if self._is_pydantic_dataclass and isinstance(value, self._kind):
+            ready = with_stand_ins(value, in_pydantic=True)
+            return json_values.encode(pydantic_dataclasses.dump(ready))
+        if self._has_only_known_parts:
+            try:
+                return json_values.encode_typed(value, self._levels)
+            except TypeError:
+                self._has_only_known_parts = False
         if json_values.has_stock_method(type(value), "model_dump"):  # it gives plain JSON
-            return json_values.encode(json_values.dump_model(value))
-        return json_values.encode(json_values.to_builtins(value))
+            return json_values.encode(json_values.dump_model(with_stand_ins(value)))
+        return json_values.encode(json_values.to_builtins(value, self._levels))
 
     def decode(self, snapshot: bytes) -> Any:
         """See `Codec`."""
         return self._decode(snapshot)
+
+    def decode_new(self, snapshot: bytes) -> Any:
+        """See `TypedCodec`."""
+        return self._decode(typed_loads.NEW_ROW_PREFIX + snapshot)
 
     def is_same_value(self, snapshot: bytes, previous: bytes) -> bool:
         """See `Codec`. Only a Pydantic serializer can give other bytes for the same value."""
@@ -81,7 +95,8 @@ class TypedJson(TypedCodec):
         row, unknown = json_values.decode(text), None
         if self._keeps_unknown:
             unknown = UnknownFields(value, row, self._typed_dicts, self._losses.warn)
-        is_up_to_date = json_values.encode(row) == bare  # apart from unknown fields and spelling
+        # This disregards unknown fields and spelling.
+        is_up_to_date = self.prefix + json_values.encode(row) == bare
         if unknown is not None and not is_up_to_date:
             data = json_values.decode(bare)
             if not has_more(json_values.decode(text), data):  # a serializer may add fields
@@ -94,33 +109,3 @@ class TypedJson(TypedCodec):
             if not is_up_to_date:
                 return codec, codec.encode(value)
         return codec, codec.remember(bare, text) if is_up_to_date else bare
-
-
-def _decoder(kind: Any) -> Callable[[bytes], Any]:
-    pydantic: Any = sys.modules.get("pydantic")
-    if pydantic is not None and pydantic.dataclasses.is_pydantic_dataclass(kind):
-        validate: Callable[..., Any] = pydantic.TypeAdapter(kind).validate_json
-        return functools.partial(validate, by_name=True) if _accepts_names(validate) else validate
-    if json_values.has_stock_method(kind, "model_validate_json"):  # it reads the text itself
-        return functools.partial(msgspec.convert, type=kind, dec_hook=_load_model)
-    return lambda text: msgspec.convert(
-        json_values.decode(text), kind, str_keys=True, dec_hook=_load_other
-    )
-
-
-def _load_other(kind: Any, data: Any) -> Any:
-    if not hasattr(kind, "model_validate_json"):  # Pydantic
-        raise TypeError(f"a {kind.__name__} cannot be loaded from JSON; use `encode` and `decode`")
-    return _load_model(kind, json_values.encode(data))
-
-
-def _load_model(kind: Any, text: bytes) -> Any:
-    # Fields are saved by name, which a model with aliases accepts only on request.
-    if _accepts_names(kind.model_validate_json):
-        return kind.model_validate_json(text, by_name=True)
-    return kind.model_validate_json(text)
-
-
-@functools.cache
-def _accepts_names(validate: Callable[..., Any]) -> bool:
-    return "by_name" in inspect.signature(validate).parameters  # since Pydantic 2.11

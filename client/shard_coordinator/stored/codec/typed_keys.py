@@ -24,11 +24,17 @@ class TypedCodec(UserCodec):
 
     has_serializers: bool
     """Whether user code may give other bytes for the same value."""
+    prefix = b""
+    """The white space with which each snapshot begins."""
 
     @property
     @abc.abstractmethod
     def plan(self) -> Plan:
         """Which lists and dicts can be loaded piece by piece."""
+
+    @abc.abstractmethod
+    def decode_new(self, snapshot: bytes) -> Any:
+        """Like `decode`, but faster and stricter, because the text is known to be no older row."""
 
 
 class TypedKey(Codec):
@@ -43,6 +49,8 @@ class TypedKey(Codec):
         """The hash of the snapshot and the digest of the value at the last `check_unchanged`."""
         self._encoded: tuple[int, bytes | None] | None = None
         """The same at the last `encode` that gave new bytes, if the type has serializers."""
+        self._has_varying_part = False
+        """Whether a part that loads as plain JSON, as in a field of type `Any`, is encrypted."""
 
     def encode(self, value: Any) -> bytes:
         """See `Codec`."""
@@ -78,7 +86,7 @@ class TypedKey(Codec):
 
     def _load(self, value: Any, snapshot: bytes) -> Any:
         """Like `decode`, but only for a comparison: the result shares parts with the value."""
-        return self._loader.load(value, snapshot, self._typed.plan, self._typed.decode)
+        return self._loader.load(value, snapshot, self._typed.plan, self._typed.decode_new)
 
     def is_same_value(self, snapshot: bytes, previous: bytes) -> bool:
         """See `Codec`."""
@@ -88,6 +96,8 @@ class TypedKey(Codec):
 
     def is_repeatable(self, snapshot: bytes) -> bool:
         """See `Codec`."""
+        if self._has_varying_part:
+            return False
         if not self._typed.has_serializers or hash(snapshot) == self._repeatable:
             return True
         if is_repeatable := self._typed.is_repeatable(snapshot):
@@ -97,7 +107,11 @@ class TypedKey(Codec):
     def check(self, value: Any, snapshot: bytes) -> None:
         """See `Codec`."""
         loaded = self._load(value, snapshot)
-        self._typed.check_loaded(value, snapshot, loaded)
+        self._has_varying_part = (
+            self._typed.check_loaded(value, snapshot, loaded)
+            and (again := self._typed.encode(value)) != snapshot
+            and again != self._typed.encode(value)
+        )
         if snapshot != self._last[1]:
             self._last = _NO_SNAPSHOTS  # the row is about to be replaced
         if self._typed.has_serializers:  # the next change would need three loads to learn this
@@ -180,10 +194,10 @@ class KeyWithUnknownFields(TypedKey):
                 members = json_values.raw_members(bare)
                 for name, content in fields.items():
                     members.setdefault(name, msgspec.Raw(json_values.encode(content)))
-                return msgspec.json.encode(members)
+                return self._typed.prefix + msgspec.json.encode(members)
         data = json_values.decode(bare)
         self._unknown.add_to(value, data, only)
-        return json_values.encode(data)
+        return self._typed.prefix + json_values.encode(data)
 
     def _has_effect(self, snapshot: bytes, bare: bytes, expected: tuple[Any, Any]) -> bool:
         paths = _differing_paths(expected, self._loaded_form(snapshot))

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from shard_coordinator.stored.codec import json_values
+from shard_coordinator.stored.codec.annotations import without_alias
 from shard_coordinator.stored.codec.codecs import (
     Codec,
     Converted,
@@ -29,7 +30,9 @@ def codec_and_default(
         raise TypeError("SqlStore takes either `type`, or `encode` and `decode`")
     if kind is not None:
         typed = TypedJson(kind, keep_unknown=keep_unknown)
-        return _typed(typed, kind, kind if default is dict else default)  # `dict`: none was given
+        if default is dict:  # none was given
+            default = without_alias(kind)
+        return _typed(typed, kind, default)
     if encode is not None and decode is None:
         raise TypeError("`encode` needs a `decode` that reverses it")
     codec = Converted(JsonOrBytes(), encode, decode) if decode else PlainJson()
