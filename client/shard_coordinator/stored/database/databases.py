@@ -9,6 +9,7 @@ import contextlib
 import functools
 import hashlib
 import importlib
+import itertools
 import os
 import secrets
 import socket
@@ -52,11 +53,13 @@ _POSTGRESQL_LOCK_TIMEOUT: Final = b"55P03"
 _POSTGRESQL_PREPARED_ELSEWHERE: Final = {b"26000", b"42P05"}
 _POSTGRESQL_DENIALS: Final = {b"42501", b"23502"}  # a privilege, and NOT NULL on an added column
 _POSTGRESQL_CHECK_VIOLATION: Final = b"23514"
+_POSTGRESQL_UNTRANSLATABLE: Final = b"22P05"
 _POSTGRESQL_REFUSALS: Final = (b"22", b"23", b"P0")  # the classes for data, constraints and RAISE
 _MYSQL_LOCK_ERRORS: Final = {1205, 1213}  # a timeout, and a deadlock
 _MYSQL_DENIALS: Final = {1142, 1143}  # for a table, and for a column
 # A duplicate, a value that is too long, two for foreign keys, SIGNAL, and two for CHECK.
 _MYSQL_REFUSALS: Final = {1062, 1406, 1451, 1452, 1644, 3819, 4025}
+_MYSQL_INCORRECT_STRING: Final = 1366
 _MYSQL_FLUSHES_AT_COMMIT: Final = {1, 3}  # MariaDB's 3 also flushes when it prepares
 _MYSQL_PACKET_OVERHEAD: Final = 16
 _MYSQL_CA_ADVICE: Final = (
@@ -81,6 +84,10 @@ class RefusedError(Exception):
 
 class TooLargeError(RefusedError):
     """A statement did nothing, because of its size."""
+
+
+class CharacterError(RefusedError):
+    """A statement did nothing, because the database's or a column's encoding lacks a character."""
 
 
 class DeniedError(RefusedError):
@@ -215,9 +222,16 @@ class _Sqlite(Connection):
         return msgspec.json.decode(cursor.fetchall()[0][0], type=list)
 
     def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
-        values = ", ".join([f"({', '.join('?' * len(columns))})"] * len(rows))
-        sql = f"(WITH v({', '.join(columns)}) AS (VALUES {values}) SELECT * FROM v) AS w"  # noqa: S608 - constant names
-        return Rows(sql, _flatten(rows))
+        """With too many arguments, the rows go as one JSON text, which is slower."""
+        arguments, width = _flatten(rows), len(columns)
+        # The limit is 999 before SQLite 3.32. A write has one argument besides its rows.
+        if len(arguments) >= self._connection.getlimit(self._sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER):
+            items = (f"json_extract(value, '$[{n}]') AS {name}" for n, name in enumerate(columns))
+            text = msgspec.json.encode(list(itertools.batched(arguments, width, strict=True)))
+            return Rows(f"(SELECT {', '.join(items)} FROM json_each(?)) AS w", [text.decode()])  # noqa: S608 - constant names
+        values = ", ".join([f"({', '.join('?' * width)})"] * len(rows))
+        sql = f"(WITH v({', '.join(columns)}) AS (VALUES {values}) SELECT * FROM v) AS w"  # noqa: S608 - likewise
+        return Rows(sql, arguments)
 
     def close(self) -> None:
         self._turns.close()
@@ -297,6 +311,8 @@ class _Postgresql(Connection):
                 raise LockedError(text)
             if state in _POSTGRESQL_DENIALS or self._lacks_partition(result):
                 raise DeniedError(text)
+            if state == _POSTGRESQL_UNTRANSLATABLE:
+                raise CharacterError(text)
             if state.startswith(_POSTGRESQL_REFUSALS):
                 raise RefusedError(text)
             raise self._psycopg.OperationalError(text)
@@ -464,6 +480,8 @@ class _Mysql(Connection):
                 raise LockedError(error) from error
             if code in _MYSQL_DENIALS:
                 raise DeniedError(error) from error
+            if code == _MYSQL_INCORRECT_STRING:
+                raise CharacterError(error) from error
             if code in _MYSQL_REFUSALS:
                 raise RefusedError(error) from error
             raise

@@ -1,18 +1,48 @@
-"""Refuses a table in which different keys would share a row.
+"""Refuses a table in which different keys would share a row, and a key that it cannot hold.
 
 MySQL before 8.0.17 lacks the collation that the schema asks for, and a migration tool may choose
 its own. So the column itself is tested: in a union, literals take on its type and collation.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 
-from shard_coordinator.stored.database.databases import Connection
+from shard_coordinator.stored.database.databases import CharacterError, Connection
 from shard_coordinator.stored.database.urls import Database
 
 _SIMILAR: Final = ("ann", "Ann", "ann ")
 # Only for MySQL, where some case-sensitive collations equate these. Other encodings may lack them.
 _ACCENTED: Final = ("e", "\u00e9", "e\u0301")
+_FULL_CHARACTER_SETS: Final = {"utf8mb4", "binary"}
+
+
+class NarrowKeys:
+    """MySQL's key columns whose character set lacks some characters, as utf8mb3 lacks emoji.
+
+    A read of such a key fails its whole statement with an unrelated error, or finds no row.
+    PostgreSQL names the cause by itself, and SQLite holds any text.
+    """
+
+    def __init__(self, connection: Connection, database: Database, table: str) -> None:
+        self._connection: Final = connection
+        self._character_sets: Final[dict[str, str]] = {}  # by column
+        if database.kind != "mysql":
+            return
+        for column, owner in (("state_key", table), ("shard", "shard_fence")):
+            ((name,),) = connection.select(f"CHARSET(MAX({column}))", f"FROM {owner} WHERE 1 = 0")
+            if name not in _FULL_CHARACTER_SETS:
+                self._character_sets[column] = name
+
+    def require_room(self, **keys_by_column: Iterable[str]) -> None:
+        """Raise CharacterError unless each column can hold its keys."""
+        for column, name in self._character_sets.items():
+            text = "".join(key for key in keys_by_column[column] if not key.isascii())
+            if text and self._converted(text, name) != text:
+                raise CharacterError(f"column {column} has the character set {name}")
+
+    def _converted(self, text: str, character_set: str) -> str:
+        ((converted,),) = self._connection.select(f"CONVERT(? USING {character_set})", "", [text])
+        return str(converted)
 
 
 def require_exact_keys(

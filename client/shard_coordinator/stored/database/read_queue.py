@@ -2,10 +2,11 @@
 
 import asyncio
 import itertools
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shard_coordinator.stored.backends import BATCH_MAX, start_task
+from shard_coordinator.stored.database.databases import CharacterError, DeniedError, RefusedError
 from shard_coordinator.stored.database.table import Found, Read
 
 
@@ -43,17 +44,34 @@ class ReadQueue:
             if self._is_per_shard:
                 token = next(iter(batch.values())).token
                 batch = {outcome: read for outcome, read in batch.items() if read.token == token}
-            results: Sequence[Found | Exception]
-            try:
-                results = await self._read(list(batch.values()))
-            except Exception as error:  # noqa: BLE001 - raised by each load
-                results = [error] * len(batch)
-            for place, outcome in enumerate(batch):
+            results = await self._read_apart(list(batch.values()))
+            for outcome, result in zip(batch, results, strict=True):
                 self._wanted.pop(outcome, None)
                 if not outcome.done():
-                    outcome.set_result(results[place])
+                    outcome.set_result(result)
+
+    async def _read_apart(self, reads: list[Read]) -> list[Found | Exception]:
+        """Halve a batch that the database refuses, until the keys that it means are alone."""
+        try:
+            return [*await self._read(reads)]
+        except Exception as error:  # noqa: BLE001 - raised by each load
+            if not isinstance(error, RefusedError) or isinstance(error, DeniedError):
+                return [error] * len(reads)
+            if len(reads) == 1:
+                return [_refused(reads[0], error)]
+        half = len(reads) // 2
+        return await self._read_apart(reads[:half]) + await self._read_apart(reads[half:])
 
     def close(self) -> None:
         """Cancel the reads."""
         if self._task is not None:
             self._task.cancel()
+
+
+def _refused(read: Read, error: RefusedError) -> Exception:
+    if not isinstance(error, CharacterError):
+        return error
+    return ValueError(
+        f"the database cannot hold key {read.key!r} of shard {read.token.key!r}: {error};"
+        " convert it to UTF-8, which is utf8mb4 in MariaDB and MySQL"
+    )

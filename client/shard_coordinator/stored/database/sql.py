@@ -19,9 +19,11 @@ from shard_coordinator.stored.backends import (
     changed_outside,
 )
 from shard_coordinator.stored.codec.codecs import Codec
+from shard_coordinator.stored.codec.json_values import with_escapes
 from shard_coordinator.stored.database.databases import (
     CONNECT_S,
     LOCK_WAIT_S,
+    CharacterError,
     DeniedError,
     LockedError,
     RefusedError,
@@ -80,6 +82,8 @@ class SqlBackend:
         self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
         self._pool: Final = Pool(database, table, self._call_s)
         self._refusals: Final = Refusals()
+        self._needs_escapes = False
+        """Whether the database has refused a character of a value. JSON can do with ASCII."""
         self._may_arrive_until: dict[str, float] = {}
         """By key, when the last write whose outcome is unknown expires."""
         # Each load goes as far as it must. A locked fence thus delays only its own shard's loads.
@@ -251,8 +255,9 @@ class SqlBackend:
 
     async def _write_and_judge(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
         writes = {entry: next_write(entry, snapshot) for entry, snapshot in group.items()}
+        is_final = {entry: write.text == group[entry] for entry, write in writes.items()}
         began_at = time.monotonic()
-        count, rows = await self._send(writes)
+        count, rows = await self._send_encodable(writes)
         outcomes: dict[Entry, Exception | None] = {}
         low_fences, unexplained = [], count
         for place, (entry, write) in enumerate(writes.items()):
@@ -263,7 +268,7 @@ class SqlBackend:
                     unexplained -= self._least_count(write, receipt)
                     receipt.confirm(write.new, write.text)
                     self._refusals.record_write(entry, write, began_at)
-                    if write.text == group[entry]:
+                    if is_final[entry]:
                         outcomes[entry] = None
                 case Verdict.EARLIER_WRITE:
                     receipt.confirm(receipt.next_row, found.text if found else None)
@@ -291,6 +296,17 @@ class SqlBackend:
             return 0
         return 1 if write.seen is None else self._rows_per_update
 
+    async def _send_encodable(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
+        """Send the writes. If their texts need escapes, replace them in `writes` too."""
+        if not self._needs_escapes:
+            try:
+                return await self._send(writes)
+            except CharacterError:
+                self._needs_escapes = True
+        for entry, write in writes.items():
+            writes[entry] = write._replace(text=with_escapes(write.text))
+        return await self._send(writes)
+
     async def _send(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
         """Run the statement. If its outcome is unknown, put the keys in doubt."""
         timeout_s = self._call_s + sum(len(write.text) for write in writes.values()) / _BYTES_PER_S
@@ -304,11 +320,11 @@ class SqlBackend:
 
         try:
             return await self._pool.run(write, timeout_s)
+        except StalledError, CharacterError:  # it was not sent, or has changed nothing
+            raise
         except RefusedError:
             if len(writes) > 1:  # SQLite's RAISE(FAIL) keeps the rows before the refused one
                 self._doubt(writes, began_at)
-            raise
-        except StalledError:  # it was not sent
             raise
         except BaseException as error:
             # After a timeout or a cancellation, the thread may be about to send it.

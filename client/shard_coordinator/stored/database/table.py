@@ -20,7 +20,7 @@ from shard_coordinator.stored.database.databases import (
     LockedError,
     StalledError,
 )
-from shard_coordinator.stored.database.key_columns import require_exact_keys
+from shard_coordinator.stored.database.key_columns import NarrowKeys, require_exact_keys
 from shard_coordinator.stored.database.urls import Database
 
 _FENCE_COLUMNS: Final[Columns] = {"ns": str, "shard": str, "fence": int}
@@ -96,6 +96,7 @@ class Table:
         self._may_write = False
         for table, create in (("shard_fence", SqlFence().schema), (name, schema(database, name))):
             self._create(table, create)
+        self._narrow_keys: Final = NarrowKeys(connection, database, name)
         self.read([Read(_NOBODY, "")])
         require_exact_keys(connection, database, {name: "state_key", "shard_fence": "shard"})
 
@@ -145,6 +146,9 @@ class Table:
     def read(self, reads: Sequence[Read | Write]) -> list[Found]:
         """Read without locks."""
         connection = self._connection
+        self._narrow_keys.require_room(
+            state_key=(one.key for one in reads), shard=(one.token.key for one in reads)
+        )
         w = connection.rows(
             _READ_COLUMNS, [(*_columns(one.token), one.key, n) for n, one in enumerate(reads)]
         )
