@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 
 import aiohttp
 import pytest
@@ -16,6 +17,7 @@ from tests.client.fencing.databases import marks_for
 from tests.client.handles import running_shard
 from tests.compat.release import read_fixture_of_each_release
 from tests.compat.released_programs import script_command
+from tests.compat.released_values import FIRST_VALUES, visit
 from tests.compat.sql_script import EPOCH, KINDS, VALUES, database_login, empty_database
 from tests.compat.typed_script import TYPED_VALUES
 from tests.ports import free_port
@@ -108,6 +110,29 @@ def release_dirs(tmp_path_factory):
         return {v: unpack_release(tmp_path_factory.mktemp("release"), v) for v in [LAST_RELEASE]}
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
+
+
+@pytest.mark.slow
+async def test_the_last_release_and_this_one_take_turns_on_pydantic_dataclasses(
+    empty, release_dirs
+):
+    database, url = empty
+    command = script_command(release_dirs[LAST_RELEASE], "released_values")
+
+    async def visit_under_release(epoch):
+        process = await asyncio.create_subprocess_exec(*command, url, str(epoch))
+        assert await process.wait() == 0
+
+    await visit_under_release(1)
+    first = {key: dataclasses.replace(value, visits=1) for key, value in FIRST_VALUES.items()}
+    assert await visit(url, 2) == first
+    rows = str(database.execute("SELECT value FROM shard_state"))
+    assert ("hunter2" in rows, "4111" in rows) == (False, False)
+    await visit_under_release(3)
+    account, team = (await visit(url, 4)).values()
+    assert (account.card, account.visits, team.accounts[0].card) == ("4111", 3, "4111")
+    picture = dataclasses.replace(first["team"].picture, token="")
+    assert (team.picture, team.recent, team.visits) == (picture, first["team"].recent, 3)
 
 
 @pytest.mark.slow

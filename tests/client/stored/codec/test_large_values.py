@@ -76,10 +76,14 @@ class Key:
         self.typed, text = TypedJson(kind), json.dumps(row, separators=(",", ":")).encode()
         self.value = self.typed.decode(text)
         self.codec, self.saved = self.typed.for_key(self.value, text)
-        decode, self.loads = self.typed.decode, []
-        self.typed.decode = lambda text: self.loads.append(len(text)) or decode(text)
+        self.loads = []
+        self.typed.decode = self._noted(self.typed.decode)
+        self.typed.decode_new = self._noted(self.typed.decode_new)
         self.codec.check(self.value, self.saved)  # a key's first load is whole
         self.use()
+
+    def _noted(self, decode):
+        return lambda text: self.loads.append(len(text)) or decode(text)
 
     def use(self):
         self.loads.clear()
