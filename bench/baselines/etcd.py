@@ -130,5 +130,14 @@ def put_body(key: str, value: object) -> dict[str, str]:
     return {"key": _base64(key), "value": _base64(json.dumps(value))}
 
 
+def create_body(key: str, value: object) -> dict[str, object]:
+    """Return a body for `/v3/kv/txn` that creates the key if it is missing, or else reads it."""
+    return {
+        "compare": [{"key": _base64(key), "target": "CREATE", "create_revision": 0}],
+        "success": [{"request_put": put_body(key, value)}],
+        "failure": [{"request_range": {"key": _base64(key)}}],
+    }
+
+
 def _base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()

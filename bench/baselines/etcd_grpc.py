@@ -1,6 +1,6 @@
 """Sends etcd writes and the equivalent of executor heartbeats, to compare it with the coordinator.
 
-It uses gRPC, etcd's fastest interface. The requests (grant a lease, keep it alive, put a key) are
+It uses gRPC, etcd's fastest interface. The requests for leases and keys are
 encoded here, so that no generated protobuf code is needed.
 """
 
@@ -9,6 +9,7 @@ from typing import Any, Final
 
 COLUMN: Final = "etcd, gRPC"
 PUT_METHOD: Final = "/etcdserverpb.KV/Put"
+TRANSACTION_METHOD: Final = "/etcdserverpb.KV/Txn"
 LEASE_S: Final = 600
 """Long enough that no lease expires during the benchmark."""
 
@@ -20,6 +21,18 @@ KEEP_ALIVE_RESPONSE_TTL: Final = 3
 PUT_KEY: Final = 1
 PUT_VALUE: Final = 2
 PUT_LEASE_ID: Final = 3
+RANGE_KEY: Final = 1
+COMPARE_TARGET: Final = 2
+COMPARE_KEY: Final = 3
+COMPARE_CREATE_REVISION: Final = 5
+OPERATION_RANGE: Final = 1
+OPERATION_PUT: Final = 2
+TRANSACTION_COMPARE: Final = 1
+TRANSACTION_SUCCESS: Final = 2
+TRANSACTION_FAILURE: Final = 3
+
+TARGET_CREATE: Final = 1
+"""The value of `COMPARE_TARGET` that selects the revision at which a key was created."""
 
 # Protobuf's wire types.
 _VARINT: Final = 0
@@ -58,6 +71,21 @@ class Executor:
 def encode_put(key: str, value: object) -> bytes:
     """Encode a request for `PUT_METHOD` that stores the value as JSON."""
     return encode_field(PUT_KEY, key.encode()) + encode_field(PUT_VALUE, json.dumps(value).encode())
+
+
+def encode_create(key: str, value: object) -> bytes:
+    """Encode a transaction that creates the key if it is missing, or else reads it."""
+    is_missing = (
+        encode_field(COMPARE_TARGET, TARGET_CREATE)
+        + encode_field(COMPARE_KEY, key.encode())
+        + encode_field(COMPARE_CREATE_REVISION, 0)
+    )
+    read = encode_field(OPERATION_RANGE, encode_field(RANGE_KEY, key.encode()))
+    return (
+        encode_field(TRANSACTION_COMPARE, is_missing)
+        + encode_field(TRANSACTION_SUCCESS, encode_field(OPERATION_PUT, encode_put(key, value)))
+        + encode_field(TRANSACTION_FAILURE, read)
+    )
 
 
 def encode_field(number: int, value: int | bytes) -> bytes:
