@@ -121,12 +121,12 @@ class ConsensusNode:
         self._timer = StepTimer(self._raft, self._schedule_step)
         self._next_tick_s = -math.inf
         """The first step from this time on also checks the timeouts of callers and links."""
-        self._is_scheduled = False
+        self._is_scheduled = self._are_probes_scheduled = False
         self._is_stopped = False
         self._results: list[tuple[asyncio.Future[Any], Any, int]] = []
         self._deadlines: dict[asyncio.Future[Any], float] = {}
         """When each pending proposal times out, if the disk is fast."""
-        self._confirmations = Confirmations(self._raft, monotonic, self._schedule_step)
+        self._confirmations = Confirmations(self._raft, monotonic, self._schedule_probes)
         self._notified_applied = self._raft.engine.applied_index
         self._notified_term: int | None = None
         self._notified_fatal = False
@@ -152,6 +152,7 @@ class ConsensusNode:
                 on_message=self._raft.receive,
                 needs_step=self._raft.needs_step,
                 step=self._step,
+                step_probes=self._step_probes,
                 on_moved=self._raft.members_moved,
                 on_refusal=self._raft.link_refused,
                 on_foreign_majority=self._on_foreign_majority,
@@ -216,6 +217,25 @@ class ConsensusNode:
                 self._followers.observe()
         finally:
             self._timer.update()
+
+    def _schedule_probes(self) -> None:
+        if not self._are_probes_scheduled and not self._is_stopped:
+            self._are_probes_scheduled = True
+            self._loop.call_soon(self._step_probes)
+
+    def _step_probes(self) -> None:
+        """Send and complete probes. A whole step would cost three times as much."""
+        self._are_probes_scheduled = False
+        raft = self._raft
+        if self._is_stopped or self._links is None:
+            return
+        if raft.fatal is not None or raft.disk_fault is not None:
+            self._step()  # which sends nothing, and fails the callers
+            return
+        raft.update_clock()
+        raft.probe.step()
+        self._links.send(raft.take_outbox())
+        self._confirmations.notify(raft.now)
 
     def _step_member(self, links: LinkPool) -> None:
         raft, started_s = self._raft, self._monotonic()
@@ -513,6 +533,8 @@ class ConsensusNode:
     def format_for_all(self) -> int:
         """The newest entry format that every member reads, and that may thus be proposed."""
         readable = self.config.formats[1]
+        if self._format_in_force == readable:  # the usual case, which each heartbeat asks about
+            return readable
         for peer in self._raft.peers:
             hello = self._links.hello_of(peer) if self._links is not None else None
             if hello is None:  # a disconnected peer may come back with an older version

@@ -92,6 +92,9 @@ class RaftMember:
         self._clock = clock
         self._failures: deque[float] = deque(maxlen=TICK_FAILURES_MAX)
         self._heard_at_s: float | None = None
+        self._last_ack: tuple[str, int, int] | None = None
+        """The peer, term and index of the last acknowledgement on a link that is still open."""
+        self._last_ack_at_s = 0.0
         self._next_burst_s = 0.0
         self._disk_retry_s = 0.0
         self._sync_began_s = self._last_sync_s = 0.0
@@ -181,6 +184,7 @@ class RaftMember:
         self.links.discard(peer)
         self.links_changed_s = self.now
         self._outbox.discard(peer)
+        self._last_ack = None
         self._transport.disconnect(self.members[peer])
         self.snapshots.restart(self.members[peer])
         for patch in self.patches:
@@ -207,10 +211,16 @@ class RaftMember:
             patch.members_changed(previous)
 
     def needs_step(self, peer: str, message: Message) -> bool:
-        """Return False for an acknowledgement from a peer that is known to have the whole log."""
+        """Return False for a message that changes no role, commits nothing and needs no append."""
+        engine, member = self.engine, self.members[peer]
+        if message["type"] in {"probe", "probe_ack"}:
+            return bool(message["term"] != engine.term)
         if message["type"] != "next_node_idx" or not message["success"]:
             return True
-        return self.engine.match_index.get(self.members[peer]) != self.engine.last_index
+        if engine.match_index.get(member) == engine.last_index:
+            return False
+        is_committed = engine.is_leader and message["next_node_idx"] <= engine.commit_index + 1
+        return not is_committed or engine.next_index.get(member, 0) <= engine.last_index
 
     def receive(self, peer: str, message: Message) -> None:
         """Handle a message, unless the disk is unwritable or the peer's journal is outdated."""
@@ -437,7 +447,21 @@ class RaftMember:
             if rewritten is None:
                 return False
             message = rewritten
-        return self.send(peer, message)
+        return self._is_repeated_ack(peer, message) or self.send(peer, message)
+
+    def _is_repeated_ack(self, peer: str, message: Message) -> bool:
+        """Whether the same acknowledgement went to `peer` within the last tick. Notes a new one.
+
+        A leader announces each commit in an empty append, which PySyncObj acknowledges too. That
+        would wake the leader twice more for each write, and tell it nothing.
+        """
+        if message["type"] != "next_node_idx" or not message["success"]:
+            return False
+        ack = peer, self.engine.term, message["next_node_idx"]
+        if ack == self._last_ack and self.now < self._last_ack_at_s + self.config.tick_interval_s:
+            return True
+        self._last_ack, self._last_ack_at_s = ack, self.now
+        return False
 
     def send(self, peer: str, message: Message) -> bool:
         """Add a message to the outbox. Return False if `peer` is not connected."""

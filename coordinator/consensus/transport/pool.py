@@ -56,6 +56,8 @@ class NodeCallbacks:
     """Whether a message that is about to be delivered must be followed by `step`."""
     step: Callable[[], None]
     """Called once after all the messages of a read, if any of them needs it."""
+    step_probes: Callable[[], None]
+    """Called in place of `step` if none of them needs it."""
     on_moved: Callable[[str, list[str]], None]
     """Members have new addresses. Gets the next start's `stored_moves`, and their names."""
     on_refusal: Callable[[], None]
@@ -319,10 +321,12 @@ class LinkPool:
             link.abort()
 
     def after_read(self) -> None:
-        """Let the node take a step, if one of the delivered messages needs it."""
+        """Let the node act on the delivered messages."""
         if self._is_step_needed:
             self._is_step_needed = False
             self._node.step()
+        else:
+            self._node.step_probes()
 
     def _on_streams(self, peer: str, message: Message) -> None:
         if peer not in self.streams:

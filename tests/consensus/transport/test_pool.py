@@ -66,6 +66,7 @@ class Pools:
                 on_message=ignore,
                 needs_step=lambda *_: True,
                 step=ignore,
+                step_probes=ignore,
                 on_moved=ignore,
                 on_refusal=ignore,
                 on_foreign_majority=ignore,
