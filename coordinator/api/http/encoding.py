@@ -87,6 +87,7 @@ def make_decoder(
     decoders: dict[ModuleType, Any] = {msgspec.json: msgspec.json.Decoder(record)}
     if has_msgpack:
         decoders[msgspec.msgpack] = msgspec.msgpack.Decoder(record)
+    check_keys = json.JSONDecoder(object_pairs_hook=_reject_duplicate_keys).decode
 
     def decode(headers: Mapping[str, str], payload: bytes) -> Any:
         if not payload and is_optional:
@@ -101,7 +102,7 @@ def make_decoder(
                 body = _decode_with_nulls(payload, record, codec, error)
             # A single key has no duplicate.
             if unique_keys and codec is msgspec.json and payload.count(b":") > 1:
-                json.loads(payload, object_pairs_hook=_reject_duplicate_keys)
+                check_keys(payload.decode())
         except DECODE_ERRORS as error:
             raise body_error(record, error) from None
         return body

@@ -137,9 +137,13 @@ ROUTINE: Final = (
 that says who started it."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
+@dataclass(slots=True, kw_only=True)
 class Event:
-    """One event, or a summary of many events of one kind in one commit."""
+    """One event, or a summary of many events of one kind in one commit.
+
+    Only its commit may change it, by setting `id`. It is not frozen, because building and copying a
+    frozen record of this size would be a third of the work of applying an operator's command.
+    """
 
     id: int = 0
     """The event id, which increases and is unique within a cluster. It is 0 until committed."""
@@ -201,8 +205,10 @@ class EventRing:
 
     def add(self, revision: int, events: Sequence[Event]) -> None:
         """Assign ids to the events of one commit and append them."""
-        first = revision << _INDEX_BITS
-        self.load(replace(event, id=first + index) for index, event in enumerate(summarize(events)))
+        summary = summarize(events)
+        for event_id, event in enumerate(summary, revision << _INDEX_BITS):
+            event.id = event_id
+        self.load(summary)
 
     def load(self, events: Iterable[Event]) -> None:
         """Append events that already have ids, dropping the oldest beyond the limit."""
