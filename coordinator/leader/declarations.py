@@ -1,10 +1,10 @@
 """Creates the shards that lookups ask for, with one command for keys that arrive together."""
 
 import asyncio
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from typing import Final
 
-from coordinator.core.commands import DeclareShards, Refused
+from coordinator.core.commands import DeclareShards, Outcome, Refused
 from coordinator.store.store import ReplicatedStore
 from shard_coordinator._support.tasks import retrieve_error, shielded
 
@@ -17,12 +17,18 @@ Refusals = dict[str, Refused]
 class Declarations:
     """The declarations in progress on this node."""
 
-    def __init__(self, store: ReplicatedStore) -> None:
+    def __init__(
+        self, store: ReplicatedStore, execute: Callable[[DeclareShards], Awaitable[Outcome]]
+    ) -> None:
+        """`execute` commits a command, like `ReplicatedStore.execute`."""
         self._store = store
+        self._execute = execute
         self._tasks: dict[tuple[str, str], asyncio.Task[Refusals]] = {}
         """The task that declares each namespace and key."""
         self._open: dict[str, tuple[list[str], asyncio.Task[Refusals]]] = {}
         """By namespace, the keys of a task that has not started yet."""
+        self._committing: dict[str, asyncio.Task[Refusals]] = {}
+        """By namespace, the task that began to commit last, until it ends."""
 
     async def declare(self, namespace: str, keys: Collection[str]) -> Refusals:
         """Declare shards, even if the caller is cancelled. Raises like `execute`."""
@@ -46,10 +52,18 @@ class Declarations:
     async def _run(self, namespace: str, keys: list[str]) -> Refusals:
         if not keys:  # an eager task factory has begun this task inside `_join`
             await asyncio.sleep(0)
-        self._open.pop(namespace, None)
+        task = self._tasks[namespace, keys[0]]
         try:
+            # Owners can be chosen only once the previous keys are in the state. The wait costs
+            # little, because Raft also holds a proposal back until the previous ones commit.
+            if previous := self._committing.get(namespace):
+                await asyncio.wait([previous])
+            self._open.pop(namespace, None)
+            self._committing[namespace] = task
             return await self._commit(namespace, keys)
         finally:
+            if self._committing.get(namespace) is task:
+                del self._committing[namespace]
             for key in keys:
                 del self._tasks[namespace, key]
 
@@ -57,7 +71,7 @@ class Declarations:
         command = DeclareShards(namespace=namespace, keys=tuple(keys), are_temporary=True)
         outcome = self._store.check(command)  # lookups in a full namespace must not fill the log
         if not isinstance(outcome, Refused):
-            outcome = await self._store.execute(command)
+            outcome = await self._execute(command)
         if not isinstance(outcome, Refused):
             return {}
         if len(keys) == 1:

@@ -2,7 +2,8 @@
 
 from collections.abc import Collection
 
-from coordinator.core.commands import Reason, Refused
+from coordinator.core.commands import DeclareShards, Outcome, Reason, Refused
+from coordinator.core.model.formats import PLACED_FORMAT
 from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
@@ -19,7 +20,7 @@ class Lookups:
         self._loop = loop
         self._store = store
         self._clock = clock
-        self._declarations = Declarations(store)
+        self._declarations = Declarations(store, self._create_and_assign)
 
     def expects_room(self, namespace: str) -> bool:
         """Whether the namespace's shards end by themselves, so that it does not stay full."""
@@ -54,6 +55,17 @@ class Lookups:
             left_s = deadline - self._clock.monotonic()
             if not await self._store.watches.wait((namespace, None), state.revision, left_s):
                 return refusals
+
+    async def _create_and_assign(self, command: DeclareShards) -> Outcome:
+        """Commit a declaration, with the shards' owners if the controller can choose them now."""
+        controller, store, clock = self._loop.current(), self._store, self._clock
+        if store.consensus.format_for_all >= PLACED_FORMAT:
+            now, at_ms = clock.monotonic(), clock.wall_ms()
+            command = controller.with_owners(command, store.state, now, at_ms)
+        outcome = await store.execute(command)
+        if self._loop.is_current(controller):
+            controller.record_declaration(command, outcome, store.state, clock.monotonic())
+        return outcome
 
     async def _declare(self, namespace: str, keys: list[str], *, create: bool) -> Refusals:
         if not create:

@@ -1,8 +1,8 @@
-"""Declares shards and waits for their owners until SIGTERM, printing each routed key.
+"""Creates shards, by declarations and by lookups, until SIGTERM. Prints each routed key.
 
 The compatibility tests run this program to check that an earlier release's operator and router keep
-working. It runs in a copy of that release's source, where the kit is imported as `client`. Any
-error ends it. Its arguments are a namespace and the nodes' URLs.
+working. It runs in a copy of that release's source. Any error ends it. Its arguments are
+a namespace and the nodes' URLs.
 """
 
 import asyncio
@@ -23,7 +23,10 @@ async def main(namespace, *urls):
         for key in map(str, itertools.count()):
             if stop.is_set():
                 return
-            await operator.declare_shards(namespace, [key])
+            if int(key) % 2:
+                await router.lookup(key, timeout_s=OWNER_TIMEOUT_S)
+            else:
+                await operator.declare_shards(namespace, [key])
             await until(lambda key=key: router.owner(key), OWNER_TIMEOUT_S)
             sys.stdout.write(f"{key}\n")
             sys.stdout.flush()

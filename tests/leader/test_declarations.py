@@ -50,6 +50,10 @@ def proposed_sizes(store, monkeypatch):
     return sizes
 
 
+def declarations_of(store):
+    return Declarations(store, lambda command: store.execute(command))  # noqa: PLW0108 - tests replace it
+
+
 async def declare_all(declarations, keys):
     results = await asyncio.gather(*(declarations.declare("jobs", [str(key)]) for key in keys))
     return [refusals.get(str(key)) for key, refusals in zip(keys, results, strict=True)]
@@ -57,7 +61,7 @@ async def declare_all(declarations, keys):
 
 async def test_concurrent_keys_share_commands_of_a_bounded_size(store, proposed_sizes):
     # Every key is requested twice, but proposed once.
-    outcomes = await declare_all(Declarations(store), [*range(KEYS_MAX + 2)] * 2)
+    outcomes = await declare_all(declarations_of(store), [*range(KEYS_MAX + 2)] * 2)
     assert set(outcomes) == {None}
     assert proposed_sizes == [KEYS_MAX, 2]
     assert len(store.state.namespaces["jobs"].shards) == KEYS_MAX + 2
@@ -66,7 +70,7 @@ async def test_concurrent_keys_share_commands_of_a_bounded_size(store, proposed_
 async def test_keys_are_accepted_up_to_max_shards_and_then_refused_without_a_proposal(
     store, proposed_sizes
 ):
-    declarations, keys = Declarations(store), range(SHARDS_MAX + 7)
+    declarations, keys = declarations_of(store), range(SHARDS_MAX + 7)
     outcomes = await declare_all(declarations, keys)
     shards = store.state.namespaces["jobs"].shards
     assert len(shards) == SHARDS_MAX
@@ -79,7 +83,7 @@ async def test_keys_are_accepted_up_to_max_shards_and_then_refused_without_a_pro
 
 
 async def test_a_batch_gets_only_the_refusals_of_its_own_keys(store):
-    declarations, keys = Declarations(store), [str(key) for key in range(SHARDS_MAX + 2)]
+    declarations, keys = declarations_of(store), [str(key) for key in range(SHARDS_MAX + 2)]
     batch, other = await asyncio.gather(
         declarations.declare("jobs", keys), declarations.declare("jobs", ["other"])
     )
@@ -89,7 +93,7 @@ async def test_a_batch_gets_only_the_refusals_of_its_own_keys(store):
 
 
 async def test_a_cancelled_caller_does_not_affect_the_others(store):
-    declarations = Declarations(store)
+    declarations = declarations_of(store)
     first = asyncio.create_task(declarations.declare("jobs", ["a"]))
     second = asyncio.create_task(declarations.declare("jobs", ["b"]))
     await asyncio.sleep(0)  # both tasks queue their keys
@@ -99,7 +103,7 @@ async def test_a_cancelled_caller_does_not_affect_the_others(store):
 
 
 async def test_a_failed_declaration_can_be_repeated(store, monkeypatch):
-    declarations = Declarations(store)
+    declarations = declarations_of(store)
 
     async def refuse(_command):
         raise NotLeader(None)
@@ -122,7 +126,9 @@ async def test_a_commit_that_fails_after_its_caller_has_left_logs_nothing(store,
         raise NotLeader(None)
 
     monkeypatch.setattr(store, "execute", fail)
-    caller = asyncio.create_task(Declarations(store).declare("jobs", list(map(str, range(keys)))))
+    caller = asyncio.create_task(
+        declarations_of(store).declare("jobs", list(map(str, range(keys))))
+    )
     await asyncio.sleep(0)
     caller.cancel()
     await asyncio.wait([caller])
@@ -132,3 +138,21 @@ async def test_a_commit_that_fails_after_its_caller_has_left_logs_nothing(store,
     del caller
     gc.collect()
     assert logged == []
+
+
+async def test_keys_that_arrive_during_a_commit_share_the_next_command(store):
+    commands, may_commit = [], asyncio.Event()
+
+    async def execute(command):
+        commands.append(command.keys)
+        await may_commit.wait()
+        return await store.execute(command)
+
+    declarations, callers = Declarations(store, execute), []
+    for key in "abc":
+        callers.append(asyncio.create_task(declarations.declare("jobs", [key])))
+        for _ in range(5):
+            await asyncio.sleep(0)
+    may_commit.set()
+    assert await asyncio.gather(*callers) == [{}, {}, {}]
+    assert commands == [("a",), ("b", "c")]

@@ -2,8 +2,8 @@
 
 from dataclasses import dataclass, field
 
-from coordinator.core.model.formats import since_format
-from coordinator.core.model.types import Claim
+from coordinator.core.model.formats import PLACED_FORMAT, since_format
+from coordinator.core.model.types import Claim, Placement
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -14,6 +14,10 @@ class DeclareShards:
     keys: tuple[str, ...]
     are_temporary: bool = field(default=False, metadata=since_format(2))
     """Set by a lookup: the new shards can time out. Otherwise none of the keys can from now on."""
+    placements: tuple[Placement, ...] = field(default=(), metadata=since_format(PLACED_FORMAT))
+    """The first owners of the shards that this command creates. Invalid ones are skipped."""
+    at_ms: int = field(default=0, metadata=since_format(PLACED_FORMAT))
+    """The time of these placements."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

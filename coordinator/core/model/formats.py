@@ -25,6 +25,8 @@ CLEAN_STOPS_FORMAT: Final = 9
 """Records the stops that owners confirm as clean."""
 DESCRIPTIONS_FORMAT: Final = 9
 """Tells operators why a move was aborted, that a process has exited, and where moving load was."""
+PLACED_FORMAT: Final = 9
+"""Lets a lookup create and assign a shard in one entry."""
 
 
 def since_format(number: int) -> dict[str, int]:

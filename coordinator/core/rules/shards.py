@@ -2,6 +2,7 @@
 
 from coordinator.core.commands import (
     Applied,
+    AssignShards,
     DeclareShards,
     NoteStrays,
     Outcome,
@@ -18,13 +19,18 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import NamespaceKind
-from coordinator.core.rules.handoffs import release_for
+from coordinator.core.rules.handoffs import assign, release_for
 from coordinator.core.state.transaction import Transaction
 
 
 def declare(txn: Transaction, command: DeclareShards) -> Outcome:
     """Create the shards that do not exist yet. Unless a lookup asks, all of them are kept."""
     outcome = declare_within(txn, command, txn.base.info.policy.max_shards)
+    if created := tuple(one for one in command.placements if one.key in txn.shards):
+        first_owners = AssignShards(
+            namespace=command.namespace, placements=created, cause=Cause.PLACED, at_ms=command.at_ms
+        )
+        assign(txn, first_owners)
     if command.are_temporary:
         txn.temporary.update(dict.fromkeys(txn.shards, True))
         return outcome

@@ -199,7 +199,7 @@ def end_faults(world: World) -> None:
         world.state.apply(cmd.unpin(key))
 
 
-def world_after_faults(seed: int) -> World:
+def world_after_faults(seed: int, after_fault=lambda _world: None) -> World:
     rng = random.Random(seed)
     policy = fast_balancing_policy(
         Policy(handoff=HandoffPolicy(warmup=seed % 2 == 0, release_timeout_s=3))
@@ -213,6 +213,7 @@ def world_after_faults(seed: int) -> World:
         if world.controller is None and rng.random() < 0.5:
             world.elect_leader()
         world.run_for(seconds=rng.choice((0.1, 0.3, 1.0, 2.0, 4.0)))
+        after_fault(world)
     end_faults(world)
     return world
 
@@ -234,3 +235,27 @@ def test_the_fleet_converges_after_any_faults_and_then_stays_idle(seed: int) -> 
     assert command_types in ([], [commands.RecordLoads])
     steps_per_s = (world.steps - steps) / 20
     assert steps_per_s <= 12  # about one per tick at most, so the controller is in no busy loop
+
+
+@pytest.mark.parametrize("seed", range(SEEDS))
+def test_a_declaration_gets_the_owners_that_the_next_step_would_choose(seed: int) -> None:
+    placed = []
+
+    def declare_new_keys(world: World) -> None:
+        if world.controller is None:
+            return
+        world.wake()
+        world.tick()  # so that the next step knows no more than the last one
+        plain = cmd.declare_shards(*(f"{world.now:.1f}-{letter}" for letter in "cab"))
+        command = world.controller.with_owners(plain, world.state, world.now, world.wall_ms)
+        if command.placements:
+            world.apply_command(plain)
+            step = world.controller.step(world.state, world.now, world.wall_ms)
+            (assignment,) = [one for one in step.commands if isinstance(one, commands.AssignShards)]
+            assert assignment.placements == command.placements
+            placed.extend(command.placements)
+            for key in plain.keys:
+                world.apply_command(cmd.retire(key))
+
+    world_after_faults(seed, declare_new_keys)
+    assert placed

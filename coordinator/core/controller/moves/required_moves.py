@@ -94,19 +94,43 @@ def plan_assignments(
     namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
 ) -> list[Command]:
     """Assign the next batch of unassigned shards."""
-    has_work = (namespace.placeable or namespace.imported) and namespace.executors
-    if not has_work or now < hold_until(namespace, soft):
+    if not (namespace.placeable or namespace.imported):
+        return []
+    batches = _unassigned_batches(namespace, soft, now, at_ms)
+    return _assign(namespace, _place_one_batch(namespace, soft, batches, now), at_ms)
+
+
+def place_new_shards(
+    namespace: NamespaceState, soft: SoftState, keys: Collection[str], now: float
+) -> list[Placement]:
+    """Choose the executors that `plan_assignments` would, for shards that do not exist yet.
+
+    Returns nothing unless all of them get one. Under ceilings, the shards that have waited longest
+    get the free places, and only `plan_assignments` knows that order.
+    """
+    if namespace.has_limits and namespace.unassigned_count:
+        return []
+    shards = [Shard(key=key) for key in soft.failures.ready(iter(sorted(keys)), now)]
+    placements = _place_one_batch(namespace, soft, [shards], now)
+    return placements if len(placements) == len(keys) else []
+
+
+def _place_one_batch(
+    namespace: NamespaceState, soft: SoftState, batches: Iterable[list[Shard]], now: float
+) -> list[Placement]:
+    """Choose executors for the first batch of which any shard can be placed."""
+    if not namespace.executors or now < hold_until(namespace, soft):
         return []
     fleet = None
-    for batch in _unassigned_batches(namespace, soft, now, at_ms):
-        fleet = fleet or build_fleet(namespace, soft, now)
+    for batch in batches:
+        fleet = fleet or build_fleet(namespace, soft, now, is_placing=True)
         if not fleet.open_executors:
             break
         chosen: dict[str, Placement] = {}
         for group, part in fleet.groups(batch, chosen):
             chosen |= {choice.key: choice for choice in _place(namespace, soft, part, group, now)}
         if chosen:
-            return _assign(namespace, [*chosen.values()], at_ms)
+            return [*chosen.values()]
     return []
 
 

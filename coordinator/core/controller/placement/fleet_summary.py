@@ -92,13 +92,19 @@ class Fleet:
         self.loads[executor] += load
 
 
-def build_fleet(namespace: NamespaceState, soft: SoftState, now: float) -> Fleet:
-    """Summarize the fleet as it will be when the open handoffs complete."""
+def build_fleet(
+    namespace: NamespaceState, soft: SoftState, now: float, *, is_placing: bool = False
+) -> Fleet:
+    """Summarize the fleet as it will be when the open handoffs complete.
+
+    The mean load is computed only if a shard may need it. `is_placing` says that one will, although
+    it is not in the namespace yet.
+    """
     leaving = moving_out(namespace)
     executors = soft.roster.refreshed(namespace).executors
     loads, counts, unmeasured = soft.totals.of_all(namespace, executors, leaving)
     mean = 0.0
-    if namespace.placeable or namespace.imported or any(unmeasured.values()):
+    if is_placing or namespace.placeable or namespace.imported or any(unmeasured.values()):
         mean = soft.loads.mean()
         loads = {name: load + unmeasured[name] * mean for name, load in loads.items()}
     newest: frozenset[str] = frozenset()
