@@ -71,6 +71,35 @@ def _annotations_behind(name: Any) -> list[Any]:
     return [*field_annotations(name).values(), *arguments]
 
 
+def type_info(kind: Any) -> Any:
+    """Return msgspec's description of a type. Raises TypeError or NameError if it has none."""
+    _require_finite(kind, (), set())
+    return infos.type_info(kind)
+
+
+def _require_finite(kind: Any, aliases: tuple[Any, ...], classes: set[type]) -> None:
+    """Msgspec would overflow the stack. `aliases` enclose the type, with no class between."""
+    for argument in typing.get_args(kind):
+        _require_finite(argument, aliases, classes)
+    name = typing.get_origin(kind) or kind
+    if _is_alias(name):
+        if name in aliases:
+            raise TypeError(
+                f"the alias {name.__name__} contains itself; put a dataclass or a TypedDict in"
+                " between, use it in a Pydantic model, or declare `Any` instead"
+            )
+        _require_finite(name.__value__, (*aliases, name), classes)
+    elif isinstance(name, typing.NewType):
+        _require_finite(name.__supertype__, aliases, classes)
+    elif isinstance(name, type) and name not in classes and not hasattr(name, "model_fields"):
+        classes.add(name)
+        annotations = []
+        with contextlib.suppress(NameError, TypeError):  # msgspec reports it, if it matters
+            annotations = _annotations_behind(name)
+        for annotation in annotations:
+            _require_finite(annotation, (), classes)
+
+
 @functools.lru_cache(maxsize=_CLASSES_MAX)
 def may_contain_itself(kind: Any) -> bool:
     """Whether a part may be declared with the class of the whole. In doubt, it may."""

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import inspect as infos
 
 from shard_coordinator.stored.codec import pydantic_dataclasses
-from shard_coordinator.stored.codec.annotations import classes_in, field_annotations
+from shard_coordinator.stored.codec.annotations import classes_in, field_annotations, type_info
 from shard_coordinator.stored.codec.plain_values import has_own_order
 
 _SEQUENCES: Final = (list, tuple, deque, set, frozenset)
@@ -40,7 +40,7 @@ class Outline:
 def levels_of(annotation: Any) -> float:
     """Return how deep a part with this annotation must be searched."""
     try:
-        return _levels(infos.type_info(annotation))
+        return _levels(type_info(annotation))
     except Exception:  # noqa: BLE001 - it contains itself, or only Pydantic understands it
         return math.inf
 

@@ -24,7 +24,12 @@ import msgspec
 from msgspec import inspect as infos
 
 from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.annotations import types_in, variables_in, without_alias
+from shard_coordinator.stored.codec.annotations import (
+    type_info,
+    types_in,
+    variables_in,
+    without_alias,
+)
 from shard_coordinator.stored.codec.pydantic_dataclasses import (
     adapter_of,
     custom_fields,
@@ -50,11 +55,6 @@ def decoder(kind: Any) -> Callable[[bytes], Any]:
         new, old = _Loader(kind, may_be_old=False), _Loader(kind, may_be_old=True)
     except (TypeError, NameError) as error:
         raise TypeError(f"`type` cannot be loaded from JSON: {error}") from error
-    except RecursionError:
-        raise TypeError(
-            "`type` cannot be loaded from JSON: an alias contains itself with no class in between;"
-            " put a dataclass or a TypedDict between, use it in a Pydantic model, or declare `Any`"
-        ) from None
     if json_values.has_stock_method(kind, "model_validate_json"):  # it reads the text itself
         return functools.partial(msgspec.convert, type=kind, dec_hook=_load_model)
     return lambda text: (new if text[:1] == NEW_ROW_PREFIX else old).load(json_values.decode(text))
@@ -66,7 +66,7 @@ class _Loader:
     def __init__(self, annotation: Any, *, may_be_old: bool) -> None:
         self._annotation: Final = annotation
         self._may_be_old: Final = may_be_old
-        self._info: Final = infos.type_info(annotation)
+        self._info: Final = type_info(annotation)
         nested = list(types_in(self._info))
         wanted = {id(one) for one in nested if self._may_need_pydantic(one)}
         self._on_the_way: Final = {

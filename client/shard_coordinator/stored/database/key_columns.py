@@ -26,27 +26,45 @@ class NarrowKeys:
     def __init__(self, connection: Connection, database: Database, table: str) -> None:
         self._connection: Final = connection
         self._character_sets: Final[dict[str, str]] = {}  # by column
+        self._collations: Final[dict[str, str]] = {}
         if database.kind != "mysql":
             return
         for column, owner in (("state_key", table), ("shard", "shard_fence")):
-            ((name,),) = connection.select(f"CHARSET(MAX({column}))", f"FROM {owner} WHERE 1 = 0")
+            ((name, collation),) = connection.select(
+                f"CHARSET(MAX({column})), COLLATION(MAX({column}))", f"FROM {owner} WHERE 1 = 0"
+            )
             if name not in _FULL_CHARACTER_SETS:
-                self._character_sets[column] = name
+                self._character_sets[column], self._collations[column] = name, collation
+
+    def comparable(self, column: str, key: str) -> str:
+        """Return an expression for a key that can be compared with the column, by its index."""
+        if (name := self._character_sets.get(column)) is None:
+            return key
+        return f"CONVERT({key} USING {name}) COLLATE {self._collations[column]}"
 
     def require_room(self, **keys_by_column: Iterable[str]) -> None:
         """Raise CharacterError unless each column can hold its keys."""
         for column, name in self._character_sets.items():
             text = "".join(key for key in keys_by_column[column] if not key.isascii())
-            if text and self._converted(text, name) != text:
+            if not self._can_hold(column, text):
                 raise CharacterError(f"column {column} has the character set {name}")
 
-    def _converted(self, text: str, character_set: str) -> str:
-        ((converted,),) = self._connection.select(f"CONVERT(? USING {character_set})", "", [text])
-        return str(converted)
+    def held(self, column: str, keys: Iterable[str]) -> list[str]:
+        """Return the keys that the column can hold."""
+        return [key for key in keys if self._can_hold(column, key)]
+
+    def _can_hold(self, column: str, text: str) -> bool:
+        if text.isascii() or (name := self._character_sets.get(column)) is None:
+            return True
+        ((converted,),) = self._connection.select(f"CONVERT(? USING {name})", "", [text])
+        return bool(converted == text)
 
 
 def require_exact_keys(
-    connection: Connection, database: Database, column_of_table: Mapping[str, str]
+    connection: Connection,
+    database: Database,
+    column_of_table: Mapping[str, str],
+    narrow: NarrowKeys,
 ) -> None:
     """Raise ValueError unless each of these columns compares its texts exactly."""
     is_mysql = database.kind == "mysql"
@@ -54,7 +72,8 @@ def require_exact_keys(
     faulty = {
         table: column
         for table, column in column_of_table.items()
-        if not all(_keeps_apart(connection, table, column, keys) for keys in samples)
+        for keys in samples
+        if not _keeps_apart(connection, table, column, narrow.held(column, keys))
     }
     if not faulty:
         return

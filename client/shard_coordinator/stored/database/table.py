@@ -33,8 +33,6 @@ _WRITE_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {
     "seen_version": int,
     "seen_epoch": int,
 }
-_FENCE_OF_W: Final = "f.namespace = w.ns AND f.shard = w.shard"
-_ROW_OF_W: Final = "s.namespace = w.ns AND s.state_key = w.name"
 _ROW_IS_SEEN: Final = "s.version = w.seen_version AND s.epoch = w.seen_epoch"
 _NOBODY: Final = Token("", "", 0)  # no shard has an empty name
 _STALLED_MAX: Final = 3
@@ -97,8 +95,13 @@ class Table:
         for table, create in (("shard_fence", SqlFence().schema), (name, schema(database, name))):
             self._create(table, create)
         self._narrow_keys: Final = NarrowKeys(connection, database, name)
+        shard = self._narrow_keys.comparable("shard", "w.shard")
+        key = self._narrow_keys.comparable("state_key", "w.name")
+        self._fence_of_w: Final = f"f.namespace = w.ns AND f.shard = {shard}"
+        self._row_of_w: Final = f"s.namespace = w.ns AND s.state_key = {key}"
         self.read([Read(_NOBODY, "")])
-        require_exact_keys(connection, database, {name: "state_key", "shard_fence": "shard"})
+        key_columns = {name: "state_key", "shard_fence": "shard"}
+        require_exact_keys(connection, database, key_columns, self._narrow_keys)
 
     def _create(self, table: str, create: str) -> None:
         # Look first, because the user may not be allowed to create tables. Look again after an
@@ -157,8 +160,8 @@ class Table:
             f"{connection.is_read_only}, {connection.now}, w.place, f.epoch, s.version, s.epoch,"
             f" CASE WHEN f.epoch >= w.fence THEN {value} END"
         )
-        fence = self._lookup("shard_fence", "f", _FENCE_OF_W)
-        row = self._lookup(self._name, "s", _ROW_OF_W)
+        fence = self._lookup("shard_fence", "f", self._fence_of_w)
+        row = self._lookup(self._name, "s", self._row_of_w)
         rows = connection.select(columns, f"FROM {w.sql} {fence} {row}", w.arguments)
         is_read_only, now, *_ = rows[0]
         if int(is_read_only):  # its data may be out of date
@@ -240,8 +243,8 @@ class Table:
                 for column in ("value", "version", "epoch")
             )
             rest = (
-                f"STRAIGHT_JOIN shard_fence f FORCE INDEX (PRIMARY) ON {_FENCE_OF_W}"
-                f" {self._lookup(name, 's', _ROW_OF_W)}"
+                f"STRAIGHT_JOIN shard_fence f FORCE INDEX (PRIMARY) ON {self._fence_of_w}"
+                f" {self._lookup(name, 's', self._row_of_w)}"
                 f" WHERE {connection.now} < ? AND f.epoch = w.fence"
                 f" AND (w.new_version = 1 OR {_ROW_IS_SEEN}) {connection.lock_shared}"
                 f" ON DUPLICATE KEY UPDATE {updates}"
@@ -249,9 +252,10 @@ class Table:
         else:
             rest = (
                 f"WHERE {connection.durable} AND {connection.now} < ? AND w.fence ="
-                f" (SELECT f.epoch FROM shard_fence f WHERE {_FENCE_OF_W} {connection.lock_shared})"
+                " (SELECT f.epoch FROM shard_fence f"
+                f" WHERE {self._fence_of_w} {connection.lock_shared})"
                 f" AND (w.new_version = 1 OR (SELECT {_ROW_IS_SEEN} FROM {name} s"
-                f" WHERE {_ROW_OF_W} {connection.lock_exclusive}))"
+                f" WHERE {self._row_of_w} {connection.lock_exclusive}))"
                 " ON CONFLICT (namespace, state_key) DO UPDATE SET value = excluded.value,"
                 " version = excluded.version, epoch = excluded.epoch WHERE excluded.version > 1"
             )

@@ -211,7 +211,7 @@ def test_an_alias_that_contains_itself_works_in_a_model_and_is_otherwise_refused
     typed = TypedJson(pydantic.create_model("Page", outline=(Outline, ...)))
     row = b'{"outline":[[{"name":"a","price":5}]]}'
     assert typed.for_key(typed.decode(row), row)[1] == row
-    with pytest.raises(TypeError, match="an alias contains itself"):
+    with pytest.raises(TypeError, match="the alias Tree contains itself"):
         TypedJson(Box[Tree])
 
 

@@ -22,6 +22,7 @@ on_narrow_databases = pytest.mark.parametrize(
             ("postgresql", "LATIN1"),
             ("postgresql", "WIN1252"),
             ("mariadb", "utf8mb3"),
+            ("mariadb", "latin1"),
         ]
     ],
 )
@@ -92,7 +93,10 @@ async def test_a_key_that_the_database_cannot_hold_fails_alone(narrow, others):
             assert counts == [count] * len(good)
             assert (type(first), type(last)) == (ValueError, ValueError)
             assert "cannot hold key '😀'" in str(first)
-    assert {key for _, key, *_ in rows(db)} == set(good)
+    store, shard = SqlStore(url, timeout_s=TIMEOUT_S), shard_at(2)
+    async with store.open(shard), store.use(shard, "é") as stored:
+        await stored.delete()
+    assert {key for _, key, *_ in rows(db)} == set(good) - {"é"}
 
 
 @on_narrow_databases
