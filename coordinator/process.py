@@ -63,7 +63,7 @@ async def run(options: StartOptions) -> int:
             options.settings.log.level, options.settings.log.format, partial(_log_context, node)
         )
         node.store.stats.log_lines = line_counts
-        node.gc_tuner.install()
+        node.gc_tuner.install(loop)
         await node.start()
     except StartError as error:
         write_plain(f"shard-coordinator: {error}\n")

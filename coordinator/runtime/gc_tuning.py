@@ -7,16 +7,24 @@ closed connections form no cycles, so reference counting still frees them.
 Collection stays enabled because libraries do create cycles, and a frozen cycle would leak. Frozen
 objects of foreign types are therefore counted. When there are many, and memory use exceeds what the
 live objects explain, everything is unfrozen and scanned once.
+
+The incremental collector of Python 3.14.0 to 3.14.4 never starts a full collection, so nothing
+would be frozen, and its steps would take over 0.1 s. Freezing after such a step would freeze
+garbage that it has not scanned. The tuner therefore starts a full collection that is overdue.
 """
 
+import asyncio
 import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Mapping
+from functools import partial
 from typing import Final
 
 YOUNG_GENERATION: Final = 1
 """The oldest generation of a partial collection, which takes under 1 ms."""
+OVERDUE_AFTER: Final = 3
+"""After so many partial collections in a row, a full one is overdue."""
 FOREIGN_OBJECTS_MAX: Final = 300_000
 """Frozen foreign objects that trigger a memory check: about 30 MB of possible garbage."""
 BLOCKS_PER_OBJECT: Final = 5
@@ -65,19 +73,30 @@ class GcTuner:
         self._baseline_live = 0
         self._is_unfrozen = False
         """Whether the next full collection scans all objects."""
+        self._partial_collections = 0
+        """Those since the last full one."""
 
-    def install(self) -> None:
+    def install(self, loop: asyncio.AbstractEventLoop) -> None:
         """Configure the collector. Call once, after loading and before serving requests."""
         gc.collect()
         gc.freeze()
         gc.collect()  # resets the survivor count, which would delay the next full collection
         gc.set_threshold(*THRESHOLDS)
-        gc.callbacks.append(self._on_collection)
+        gc.callbacks.append(partial(self._on_collection, loop))
 
-    def _on_collection(self, phase: str, info: Mapping[str, int]) -> None:
-        """Callback for `gc.callbacks`."""
-        if phase == "stop" and info["generation"] > YOUNG_GENERATION:
+    def _on_collection(
+        self, loop: asyncio.AbstractEventLoop, phase: str, info: Mapping[str, int]
+    ) -> None:
+        """Callback for `gc.callbacks`. It runs in any thread, and cannot start a collection."""
+        if phase != "stop":
+            return
+        if info["generation"] > YOUNG_GENERATION:
+            self._partial_collections = 0
             self._freeze_survivors()
+            return
+        self._partial_collections += 1
+        if self._partial_collections == OVERDUE_AFTER and not loop.is_closed():
+            loop.call_soon_threadsafe(gc.collect)
 
     def _freeze_survivors(self) -> None:
         """Freeze the survivors of a full collection, or unfreeze everything if memory leaks."""

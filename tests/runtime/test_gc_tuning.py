@@ -9,6 +9,7 @@ number of live objects.
 The collector is global, so each test runs in a new process.
 """
 
+import asyncio
 import functools
 import gc
 import importlib
@@ -25,7 +26,7 @@ from coordinator.core.controller.controller import Controller
 from coordinator.core.model.balance_series import PAST_MAX, RECENT_MAX, BalancePoint
 from coordinator.core.model.shard import Marks, Shard
 from coordinator.core.model.types import Placement
-from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, GcTuner
+from coordinator.runtime.gc_tuning import FOREIGN_OBJECTS_MAX, OVERDUE_AFTER, GcTuner
 from coordinator.store.store import StateMachine
 from tests.core import command_builders as cmd
 
@@ -54,7 +55,7 @@ class Cycle:
 def test_startup_objects_are_frozen_and_later_cycles_are_collected():
     importlib.import_module("coordinator.node")
     tracked_before = len(gc.get_objects())
-    GcTuner().install()
+    GcTuner().install(Mock())
     assert len(gc.get_objects()) < 0.05 * tracked_before
     assert gc.isenabled()
     cycle_ref = weakref.ref(Cycle())
@@ -75,7 +76,7 @@ def test_shards_and_placements_add_nothing_for_the_collector_to_scan():
 @in_new_process
 def test_frozen_records_of_this_package_trigger_no_memory_check():
     count_live = Mock(return_value=0)
-    GcTuner(count_live=count_live).install()
+    GcTuner(count_live=count_live).install(Mock())
     _records = [Marks(note=str(number)) for number in range(2 * FOREIGN_OBJECTS_MAX)]
     # A type whose `__module__` is not a string must not break the count of foreign objects.
     odd_type = type("Odd", (), {"__module__": property(str), "__slots__": ("__dict__",)})
@@ -86,7 +87,7 @@ def test_frozen_records_of_this_package_trigger_no_memory_check():
 
 @in_new_process
 def test_survivors_of_a_full_collection_are_scanned_once():
-    GcTuner(count_live=lambda: 0).install()
+    GcTuner(count_live=lambda: 0).install(Mock())
     frozen_at_start = gc.get_freeze_count()
     lists = [[] for _ in range(10_000)]
     gc.collect()
@@ -98,6 +99,27 @@ def test_survivors_of_a_full_collection_are_scanned_once():
     assert gc.get_freeze_count() <= frozen_with_lists - 10_000
 
 
+@in_new_process
+def test_survivors_are_frozen_although_python_starts_no_full_collection():
+    """That is so in Python 3.14.0 to 3.14.4."""
+
+    async def collect_partially():
+        GcTuner().install(asyncio.get_running_loop())
+        gc.disable()
+        for _ in range(2):
+            survivor = Cycle()
+            for _ in range(OVERDUE_AFTER):
+                gc.collect(0)
+            await asyncio.sleep(0)
+            assert not any(found is survivor for found in gc.get_objects())
+
+    asyncio.run(collect_partially())
+    with patch.object(sys, "unraisablehook") as report:  # the loop has closed
+        for _ in range(OVERDUE_AFTER):
+            gc.collect(0)
+    report.assert_not_called()
+
+
 @pytest.mark.parametrize(
     ("live_estimate", "is_collected"),
     [
@@ -107,7 +129,7 @@ def test_survivors_of_a_full_collection_are_scanned_once():
 )
 @in_new_process
 def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(live_estimate, is_collected):
-    GcTuner(count_live=lambda: live_estimate).install()
+    GcTuner(count_live=lambda: live_estimate).install(Mock())
     cycles = [Cycle() for _ in range(FOREIGN_OBJECTS_MAX // 3)]
     gc.collect()  # freezes them
     cycle_ref = weakref.ref(cycles[0])
@@ -124,7 +146,7 @@ def test_frozen_garbage_is_collected_when_memory_exceeds_the_estimate(live_estim
 @in_new_process
 def test_many_namespaces_with_full_charts_cause_no_scan_of_all_objects():
     machine = StateMachine()
-    machine.gc_tuner.install()
+    machine.gc_tuner.install(Mock())
     state, points = machine.state, []
     state.apply(Bootstrap(cluster_id="cluster", epoch_base=0))
     controller = Controller(state, now=0.0)
@@ -144,7 +166,7 @@ def test_many_namespaces_with_full_charts_cause_no_scan_of_all_objects():
 def test_objects_are_unfrozen_for_each_round_of_garbage_but_not_for_live_data():
     count_live = Mock(return_value=0)
     with patch.object(gc, "unfreeze", wraps=gc.unfreeze) as unfreeze:
-        GcTuner(count_live=count_live).install()
+        GcTuner(count_live=count_live).install(Mock())
         gc.disable()
         for _ in range(3):
             cycles = [Cycle() for _ in range(2 * FOREIGN_OBJECTS_MAX)]
