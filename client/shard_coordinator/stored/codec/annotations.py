@@ -23,7 +23,7 @@ def without_alias(kind: Any) -> Any:
         return kind
     meaning = name.__value__
     if arguments := typing.get_args(kind):
-        meaning = _substituted(meaning, dict(zip(name.__type_params__, arguments, strict=False)))
+        meaning = substituted(meaning, dict(zip(name.__type_params__, arguments, strict=False)))
     return without_alias(meaning)
 
 
@@ -32,7 +32,8 @@ def _is_alias(name: Any) -> bool:
     return isinstance(name, (typing.TypeAliasType, backport))
 
 
-def _substituted(annotation: Any, arguments: dict[Any, Any]) -> Any:
+def substituted(annotation: Any, arguments: dict[Any, Any]) -> Any:
+    """Return the annotation with an argument, or else `Any`, in place of each type variable."""
     if not (variables := variables_in(annotation)):
         return annotation
     wrapped: Any = types.GenericAlias(list, annotation)  # a variable itself takes no subscript

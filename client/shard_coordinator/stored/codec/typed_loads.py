@@ -25,6 +25,7 @@ from msgspec import inspect as infos
 
 from shard_coordinator.stored.codec import json_values
 from shard_coordinator.stored.codec.annotations import (
+    substituted,
     type_info,
     types_in,
     variables_in,
@@ -119,7 +120,7 @@ class _Loader:
     def _load_dataclass(self, kind: Any, data: Any) -> Any:
         """Let Pydantic make the record, and msgspec load the fields that msgspec has saved."""
         record = _validate(kind, json_values.encode(data))
-        for name, loader in _field_loaders(type(record), may_be_old=self._may_be_old).items():
+        for name, loader in _field_loaders(kind, may_be_old=self._may_be_old).items():
             if name in data:
                 with contextlib.suppress(msgspec.ValidationError):  # a validator has converted it
                     object.__setattr__(record, name, loader.load(data[name]))
@@ -139,12 +140,16 @@ _loader_of: Final = functools.lru_cache(maxsize=_CLASSES_MAX)(_Loader)
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)
 def _field_loaders(kind: Any, *, may_be_old: bool) -> dict[str, _Loader]:
-    """Leave out the custom fields, and the generic ones, whose arguments only Pydantic knows."""
-    annotations = typing.get_type_hints(kind)
+    """Leave out the custom fields, and the generic ones whose arguments only Pydantic knows."""
+    record = typing.get_origin(kind) or kind
+    annotations = typing.get_type_hints(record)
+    variables = getattr(record, "__parameters__", ())
+    arguments = dict(zip(variables, typing.get_args(kind), strict=False))
+    names = {field.name for field in dataclasses.fields(record)} - custom_fields(record)
     return {
-        field.name: _Loader(annotations[field.name], may_be_old=may_be_old)
-        for field in dataclasses.fields(kind)
-        if field.name not in custom_fields(kind) and not variables_in(annotations[field.name])
+        name: _Loader(substituted(annotations[name], arguments), may_be_old=may_be_old)
+        for name in names
+        if arguments.keys() >= set(variables_in(annotations[name]))
     }
 
 

@@ -146,6 +146,16 @@ def test_the_other_fields_keep_the_form_that_earlier_releases_read():
     assert typed.decode(row) == msgspec.json.decode(row, type=list[Profile]) == value
 
 
+def test_a_generic_field_keeps_that_form_too():
+    @pydantic.dataclasses.dataclass
+    class Sealed[T]:
+        content: T
+        password: str = pydantic.Field("", exclude=True)
+
+    typed = TypedJson(list[Sealed[bytes]])
+    assert typed.decode(saved(typed, [Sealed(b"\xff")])) == [Sealed(b"\xff")]
+
+
 @pytest.mark.parametrize("unknown", [{}, {"new": 1}])
 def test_a_wrong_key_does_not_load_the_ciphertext(unknown):
     @pydantic.dataclasses.dataclass
