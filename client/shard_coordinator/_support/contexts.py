@@ -34,6 +34,8 @@ class RunContext(Protocol):
 
 
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
+current_executor: Final = contextvars.ContextVar[object]("executor", default=None)
+"""Identifies the executor for which the running code works, so that a test can kill it."""
 on_pool_call: Final = contextvars.ContextVar[OnPoolCall | None]("on_pool_call", default=None)
 """Gets each call of a scheduled job in a pool of any kind, and the future that the job awaits."""
 job_attempt: Final = contextvars.ContextVar[Callable[[], object] | None](
@@ -56,4 +58,12 @@ def shared_context() -> contextvars.Context:
     context.run(current_run.set, None)
     context.run(on_pool_call.set, None)
     context.run(is_measured.set, False)
+    context.run(current_executor.set, None)
+    return context
+
+
+def executor_context() -> contextvars.Context:
+    """Like `shared_context`, for a task that belongs to the current executor."""
+    context = shared_context()
+    context.run(current_executor.set, current_executor.get())
     return context

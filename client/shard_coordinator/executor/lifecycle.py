@@ -1,7 +1,9 @@
 """How far an executor is from its creation to its exit, and whether it has failed."""
 
 import asyncio
+import contextlib
 import enum
+from collections.abc import AsyncIterator
 from typing import Final
 
 
@@ -25,10 +27,31 @@ class Lifecycle:
         self._has_left: Final = asyncio.Event()
         self._block_task: asyncio.Task[object] | None = None  # runs the `async with` block
         self._has_cancelled_block = False
+        self.is_aborted = False
+        self._exit: asyncio.Timeout | None = None
 
     def begin_join(self) -> None:
         """Call this in the task of the `async with` block."""
         self.phase, self._block_task = Phase.JOINING, asyncio.current_task()
+
+    def abort(self) -> None:
+        """Skip the exit, or the rest of it, because a test has killed the executor."""
+        self.is_aborted = True
+        self.end_leave()
+        if self._exit is not None:
+            self._exit.reschedule(0)
+
+    @contextlib.asynccontextmanager
+    async def until_aborted(self) -> AsyncIterator[None]:
+        """Let `abort` end the block."""
+        try:
+            async with asyncio.timeout(None) as self._exit:
+                yield
+        except TimeoutError:
+            if not self.is_aborted:
+                raise
+        finally:
+            self._exit = None
 
     def end_leave(self) -> None:
         """Record that the exit is complete."""

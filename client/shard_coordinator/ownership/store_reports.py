@@ -98,8 +98,11 @@ class StoreReports:
 
     def unsaved_s(self) -> float:
         """Return the age of the oldest unsaved change in any open store, shared or not."""
-        stores = {store for store, _ in self._open}
-        return max((store.report().unsaved_s for store in stores), default=0.0)
+        return max((store.report().unsaved_s for store in self.open_stores()), default=0.0)
+
+    def open_stores(self) -> set[Store]:
+        """Return the stores that any shard has open."""
+        return {store for store, _ in self._open}
 
     def warning(self) -> str:
         """Describe the first failing store that `traffic` leaves out. Empty if there is none."""

@@ -304,12 +304,20 @@ class Cache:
         try:
             await Stop(self.shards[shard], self.memory, self.loader, self.limits).run()
         finally:
-            if (reports := store_reports(shard)) is not None:
-                reports.remove_explanation(shard, self._explain_unsaved)
-            name = (shard.namespace, shard.key)
-            if self.shards.pop(shard) is self._runs_by_name.get(name):
-                del self._runs_by_name[name]
-            self._close_if_unused()
+            self._forget_shard(shard)
+
+    def discard_shard(self, shard: Shard) -> None:
+        """Drop the shard's keys without saving them, because a test has killed its executor."""
+        Stop(self.shards[shard], self.memory, self.loader, self.limits).end_keys()
+        self._forget_shard(shard)
+
+    def _forget_shard(self, shard: Shard) -> None:
+        if (reports := store_reports(shard)) is not None:
+            reports.remove_explanation(shard, self._explain_unsaved)
+        name = (shard.namespace, shard.key)
+        if self.shards.pop(shard) is self._runs_by_name.get(name):
+            del self._runs_by_name[name]
+        self._close_if_unused()
 
 
 def not_saved(key: str) -> Unavailable:

@@ -48,9 +48,13 @@ class Stop:
         finally:
             run.shard.activity.saves -= 1
             self._saver.report_end_of_retries(run)
-            for entry in [*run.entries.values(), *run.dropped.values()]:
-                self._memory.end(entry, self._stopped)
-                self._loader.cancel(entry, self._stopped)
+            self.end_keys()
+
+    def end_keys(self) -> None:
+        """End the keys, whether or not they are saved."""
+        for entry in [*self._run.entries.values(), *self._run.dropped.values()]:
+            self._memory.end(entry, self._stopped)
+            self._loader.cancel(entry, self._stopped)
 
     async def _wait_for_uses(self) -> None:
         # A cancelled stop may have little time left.

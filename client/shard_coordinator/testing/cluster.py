@@ -9,15 +9,17 @@ from types import TracebackType
 from typing import TYPE_CHECKING, Any, Final, Self
 
 from shard_coordinator._support import clock
+from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import shielded
 from shard_coordinator.admin.operator import Operator
-from shard_coordinator.executor.executor import Executor
+from shard_coordinator.executor.executor import Executor, simulated_executors
 from shard_coordinator.executor.jobs.scheduler import schedulers_of
 from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.network import transport
 from shard_coordinator.routing.router import Router
+from shard_coordinator.testing import kills
 from shard_coordinator.testing.virtual_time import VirtualTime
 from shard_coordinator.testing.wire import Wire, WireTransport
 
@@ -107,7 +109,7 @@ class LocalCluster:
         if self._startup is None:
             self._time = VirtualTime.shared(asyncio.get_running_loop(), self._time_limit_s)
             clock.override_clock(self._time.now)
-            self._startup = asyncio.create_task(self._start())
+            self._startup = asyncio.create_task(self._start(), context=shared_context())
         if asyncio.current_task() is not self._startup:
             await shielded(self._startup)
 
@@ -331,6 +333,20 @@ class LocalCluster:
             )
         finally:
             self.heal(executor)
+        await self.settle()
+
+    async def kill(self, executor: str, *, namespace: str | None = None) -> None:
+        """End the executor as a crash would: no stop code, `finally` block or save runs.
+
+        Returns at once. Its shards fail over when its lease has expired. The `async with` block
+        that has entered the executor goes on, and its end does nothing.
+        """
+        name = self._name(namespace)
+        running = [one for one, endpoints in simulated_executors.items() if self.url in endpoints]
+        named = [one for one in running if (one._profile.namespace, one.name) == (name, executor)]  # noqa: SLF001 - part of the kit
+        if not named:
+            raise LookupError(f"no executor {executor!r} of {name!r} runs with these `endpoints`")
+        await kills.kill(named[0], [one for one in running if one is not named[0]])
         await self.settle()
 
     def down(self) -> None:

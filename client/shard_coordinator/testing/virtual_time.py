@@ -10,6 +10,7 @@ from contextvars import Context
 from typing import Any, Final
 
 from shard_coordinator._support.user_code.callbacks import THREAD_NAME
+from shard_coordinator.testing.kills import is_killed
 
 # A thread still running after this much real time is assumed to be waiting for virtual time.
 THREAD_PATIENCE_S: Final = 0.5
@@ -136,7 +137,8 @@ class VirtualTime:
         Otherwise tasks that wait again for the remainder keep the loop busy, and time stops.
         """
         self._now_s = max(self._now_s, when)
-        callback(*args)
+        if not is_killed():
+            callback(*args)
 
     def _real_wait_s(self) -> float:
         """Return how much real time to wait for threads and sockets before advancing."""

@@ -15,6 +15,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
+from shard_coordinator._support.contexts import current_executor
 from shard_coordinator._support.green_threads import has_thread_clocks
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 
@@ -62,6 +63,7 @@ class Pacer:
     async def enter(self) -> None:
         """Pace the callbacks of this task and of the tasks that it creates, and wait for a turn."""
         current.set(self)
+        current_executor.set(self)  # each executor has one pacer, which all its callbacks enter
         while self._clock() > self._stalls_at:
             self._entering.append(asyncio.get_running_loop().create_future())
             await self._entering[-1]

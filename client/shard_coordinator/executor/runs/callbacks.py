@@ -5,7 +5,7 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.contexts import executor_context
 from shard_coordinator._support.frameworks.calls import StartAndStop
 from shard_coordinator._support.user_code.callbacks import is_async, run_callback
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
@@ -61,7 +61,7 @@ class CallbackRun(Run):
                 self._on_end(task.exception() or error)
 
         self.is_serving = False
-        self._early_stop = asyncio.create_task(stop(), context=shared_context())
+        self._early_stop = asyncio.create_task(stop(), context=executor_context())
         self._early_stop.add_done_callback(report)
 
     async def _call_on_stop(self) -> None:

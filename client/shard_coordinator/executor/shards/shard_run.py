@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Any, Final, Protocol
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.contexts import executor_context
 from shard_coordinator._support.user_code.callbacks import error_text, run_callback
 from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.runs.code import ShardCode
@@ -160,7 +160,7 @@ class ShardRun:
             delay_s = self._record(run, error, ran_s=self._clock() - self._started_at)
         if not self._code.is_leaving:
             restart = self._start_again(run, delay_s)
-            self._restart = asyncio.create_task(restart, context=shared_context())
+            self._restart = asyncio.create_task(restart, context=executor_context())
 
     async def _start_again(self, ended: Run, delay_s: float) -> None:
         while self.stage is not Stage.STOPPING:
