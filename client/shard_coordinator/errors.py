@@ -88,7 +88,28 @@ class Conflict(Refused):
 
 
 class ShardParked(Conflict):
-    """The shard is parked, by an operator or until an automatic retry."""
+    """The shard is parked. `cause` says whether by an operator, or until an automatic retry."""
+
+    def __init__(
+        self,
+        detail: str,
+        *,
+        reason: str = "",
+        status: int | None = None,
+        request_id: str = "",
+        retry_after_s: float | None = None,
+        errors: Sequence[tuple[str, str]] = (),
+        cause: str = "",
+    ) -> None:
+        super().__init__(
+            detail,
+            reason=reason,
+            status=status,
+            request_id=request_id,
+            retry_after_s=retry_after_s,
+            errors=errors,
+        )
+        self.cause: Final = cause  # "operator" or "automatic"; "" if the node did not say
 
 
 class PreconditionFailed(Refused):

@@ -14,10 +14,11 @@ from functools import partial
 
 import pytest
 
-from shard_coordinator import Conflict, Operator, Router
+from shard_coordinator import Conflict, Executor, Operator, Router
 from tests.compat.released_programs import (
     JOBS_NAMESPACE_SETTINGS,
     ReleasedClients,
+    released_executor_command,
     released_node_program,
 )
 from tests.fencing_store import FencingStore
@@ -132,6 +133,60 @@ async def test_nodes_without_journals_get_them_during_the_upgrade(
             assert (await until(partial(nodes.cluster_view, name))).storage == "journal"
         await clients.stop_declaring_shards()
         await assert_no_shard_stopped_or_moved(nodes, clients, store)
+
+
+@pytest.mark.parametrize("nodes", ["journal"], indirect=True)
+async def test_a_stop_is_clean_only_with_upgraded_nodes_and_an_upgraded_owner(
+    tmp_path, processes, nodes: NodeProcesses, release_dir
+):
+    starts = asyncio.Queue()
+
+    def current_executor(name):
+        async def run(shard):
+            starts.put_nowait(shard.last_stop_was_clean)
+            yield
+
+        executor = Executor(nodes.urls, namespace="jobs", name=name)
+        executor.shard(run)
+        return executor
+
+    async def is_move_clean(to):
+        await operator.move_shard("jobs", "k", to, reason="test")
+        return await starts.get()
+
+    async def is_owned_by(name):
+        view = await operator.shard("jobs", "k")
+        return (view.executor, view.health) == (name, "running")
+
+    async with Operator(nodes.urls) as operator, current_executor("x") as x:
+        await operator.declare_shards("jobs", ["k"])
+        assert not await starts.get()
+        async with current_executor("y") as y:
+            assert not await is_move_clean("y")
+            for name in nodes.names[:-1]:
+                await restart(nodes, name, CURRENT_SERVER)
+            await make_leader(nodes, operator, nodes.names[0])
+            assert not await is_move_clean("x")
+            assert (await operator.cluster()).format == NEWEST_FORMAT
+
+            await restart(nodes, nodes.names[-1], CURRENT_SERVER)
+            sessions = [executor._components.heartbeats for executor in (x, y)]
+            await until(lambda: all(one.response.accepts_clean_stops for one in sessions))
+            assert await is_move_clean("y")
+
+            command = released_executor_command(
+                release_dir, tmp_path, name="old", urls=nodes.urls, namespace="jobs", pause_s=0.5
+            )
+            await processes.start("old", command)
+
+            async def has_joined():
+                return "old" in {view.executor for view in await operator.executors("jobs")}
+
+            await until(has_joined, within_s=60)
+            await operator.move_shard("jobs", "k", "old", reason="test")
+            await until(partial(is_owned_by, "old"))
+            assert not await is_move_clean("x")
+            await until(nodes.replicas_are_equal)
 
 
 async def assert_no_shard_stopped_or_moved(

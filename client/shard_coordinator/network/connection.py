@@ -473,7 +473,10 @@ def error_of_problem(
         return errors.IncarnationClosed(
             detail, cause=problem.cause, status=status, request_id=request_id
         )
-    return errors.class_of(status, problem.reason)(
+    build: Callable[..., errors.ShardCoordinatorError] = errors.class_of(status, problem.reason)
+    if build is errors.ShardParked:
+        build = partial(errors.ShardParked, cause=problem.cause)
+    return build(
         detail,
         reason=problem.reason,
         status=status,

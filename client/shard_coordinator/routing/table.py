@@ -45,7 +45,7 @@ class RoutingTable:
         self._executors: dict[str, RoutedExecutor] = {}
         self._owners: dict[str, tuple[str, int]] = {}
         self._moving: dict[str, str] = {}
-        self._parked: set[str] = set()
+        self._parked: dict[str, str] = {}  # the cause by key
         self._cache: dict[str, Owner] = {}
         # Owners from lookups, each until the table has reached the revision beside it.
         self._looked_up: dict[str, tuple[Owner, int]] = {}
@@ -87,6 +87,10 @@ class RoutingTable:
     def is_parked(self, key: Key) -> bool:
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return optional_key_text(key) in self._parked
+
+    def park_cause(self, key: Key) -> str | None:
+        """Return who has parked the shard, or None if it is not parked."""
+        return self._parked.get(optional_key_text(key))
 
     def owners(self) -> dict[str, Owner]:
         """Return a new dictionary of all owned shards."""
@@ -155,7 +159,7 @@ class RoutingTable:
         self._snapshot_executors = len(answer.executors)
         self._owners = dict(answer.owners)
         self._moving = dict(answer.moving)
-        self._parked = set(answer.parked)
+        self._parked = dict.fromkeys(answer.parked, "") | answer.park_causes
         self._cache = {}
 
     def _merge(self, answer: RoutingAnswer) -> None:
@@ -166,7 +170,7 @@ class RoutingTable:
             if key not in self._owners:
                 self.key_changes += 1
             self._owners[key] = row
-            self._parked.discard(key)
+            self._parked.pop(key, None)
             self._moving.pop(key, None)  # restored below if the shard is still moving
             self._cache.pop(key, None)
         for key, target in answer.moving.items():
@@ -174,7 +178,7 @@ class RoutingTable:
             self._cache.pop(key, None)
         for key in answer.parked:
             self._remove(key)
-            self._parked.add(key)
+            self._parked[key] = answer.park_causes.get(key, "")
         for key in answer.removed:
             self._remove(key)
 
@@ -182,7 +186,7 @@ class RoutingTable:
         self.key_changes += 1
         self._owners.pop(key, None)
         self._moving.pop(key, None)
-        self._parked.discard(key)
+        self._parked.pop(key, None)
         self._cache.pop(key, None)
 
     def zone_of(self, executor: str) -> str:
@@ -232,6 +236,7 @@ class RoutingTable:
                 owners=dict(self._owners),
                 moving=dict(self._moving),
                 parked=sorted(self._parked),
+                park_causes={key: cause for key, cause in self._parked.items() if cause},
             )
 
     def prune(self, keep: int = 0) -> None:

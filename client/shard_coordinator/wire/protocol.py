@@ -393,6 +393,7 @@ class RoutingAnswer(Struct, frozen=True):
     moving: dict[str, str] = {}
     parked: list[str] = []
     removed: list[str] = []
+    park_causes: dict[str, str] = {}  # by key in `parked`; an older node sends none
 
 
 class DepartedAnswer(Struct, frozen=True):
@@ -419,7 +420,7 @@ class Problem(Struct, frozen=True):
     status: int = 0
     detail: str = ""
     instance: str = ""
-    cause: str = ""  # for `incarnation_closed`: expired, superseded, evicted or left
+    cause: str = ""  # for `incarnation_closed` and `shard_parked`
     leader: str = ""
     retry_after_s: float | None = None
     errors: list[FieldProblem] = []

@@ -170,6 +170,7 @@ def _missing_owner(key: str, error: ApiError) -> MissingOwner:
         status=error.kind.status,
         reason=error.reason,
         detail=error.detail,
+        cause=error.cause or UNSET,
         retry_after_s=UNSET if error.retry_after_s is None else error.retry_after_s,
     )
 
@@ -177,7 +178,9 @@ def _missing_owner(key: str, error: ApiError) -> MissingOwner:
 def _check_not_parked(shard: Shard) -> None:
     if shard.fate is Fate.PARKED:
         note = shard.note or "no reason given"
-        raise ApiError("shard_parked", f"shard {shard.key!r} is parked: {note}")
+        raise ApiError(
+            "shard_parked", f"shard {shard.key!r} is parked: {note}", cause=shard.park_cause
+        )
 
 
 @SharedHandler

@@ -136,8 +136,8 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
     "shard_parked": ProblemKind(
         409,
         "The shard is parked",
-        "An operator drained this shard, or it was detected as a poison shard. It has no owner"
-        " until it is undrained.",
+        "With the `cause` `operator`, it has no owner until it is undrained or its park expires."
+        " With `automatic`, it keeps failing, and the leader will try it again.",
     ),
     "precondition_failed": ProblemKind(
         412,
@@ -238,7 +238,8 @@ class Problem(Struct, frozen=True, kw_only=True, omit_defaults=True):
     instance: str  #: The request ID, also sent as X-Request-Id.
     reason: str  #: Stable, machine-readable error code.
     cause: str | UnsetType = UNSET
-    """For `incarnation_closed`: `expired`, `superseded`, `evicted` or `left`."""
+    """For `incarnation_closed`: `expired`, `superseded`, `evicted` or `left`. For `shard_parked`
+    from a lookup: `operator` or `automatic`."""
     leader: str | UnsetType = UNSET  #: API URL of the leader, if known.
     retry_after_s: float | UnsetType = UNSET  #: Seconds to wait, if a retry can succeed.
     errors: tuple[FieldError, ...] = ()  #: The invalid fields, for the reason `invalid`.

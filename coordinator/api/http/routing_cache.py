@@ -248,6 +248,7 @@ async def _encode_in_slices(
         owners={},
         moving={},
         parked=[],
+        park_causes={},
         removed=[],
     )
     owners = ChunkedEncoder(as_msgpack=variant.as_msgpack)
@@ -255,6 +256,7 @@ async def _encode_in_slices(
         owners.add(rows.owners)
         response.moving.update(rows.moving)
         response.parked.extend(rows.parked)
+        response.park_causes.update(rows.parked)
         if response.kind == "delta":
             response.removed.extend(rows.ownerless)
             named.update(map(itemgetter(0), rows.owners.values()), rows.moving.values())
@@ -275,7 +277,8 @@ def _build_response(namespace: NamespaceState, cursor: str, after: int | None) -
         },
         owners=table.owners,
         moving=table.moving,
-        parked=table.parked,
+        parked=[*table.parked],
+        park_causes=table.parked,
         removed=table.removed,
     )
 

@@ -11,6 +11,7 @@ from coordinator.core.model.reports import (
     IncarnationId,
     ShardKey,
 )
+from coordinator.core.model.shard import ParkCause
 
 ExecutorName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$(?!\n)")]
 SchedulingStatus = Literal["active", "cordoned", "draining", "drained"]
@@ -232,6 +233,7 @@ class MissingOwner(Struct, frozen=True, kw_only=True):
     status: int  #: HTTP status code.
     reason: str  #: Stable, machine-readable error code.
     detail: str  #: Why the shard has no owner. The wording can change.
+    cause: str | UnsetType = UNSET  #: For `shard_parked`: `operator` or `automatic`.
     retry_after_s: float | UnsetType = UNSET  #: Seconds to wait, if a retry can succeed.
 
 
@@ -260,6 +262,7 @@ class RoutingResponse(Struct, frozen=True, kw_only=True):
     owners: dict[str, tuple[str, int]]  #: `[executor, epoch]` by shard key.
     moving: dict[str, str]  #: The next owner of each shard in handoff.
     parked: list[str]  #: Keys of parked shards.
+    park_causes: dict[str, ParkCause]  #: Who has parked each of those.
     removed: list[str]  #: In a delta, the keys that no longer have an owner.
 
 

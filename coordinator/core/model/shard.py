@@ -113,6 +113,13 @@ class Fate(StrEnum):
     RETIRED = "retired"
 
 
+class ParkCause(StrEnum):
+    """Who has parked a shard. The leader retries an `automatic` park by itself."""
+
+    OPERATOR = "operator"
+    AUTOMATIC = "automatic"
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Marks:
     """Rarely set shard fields. The field order is stored in snapshots.
@@ -291,6 +298,11 @@ class Shard(Struct, frozen=True, gc=False):
             return False
         is_ambiguous = self.cause in (Cause.LOST, Cause.LEAVING)
         return not is_ambiguous or self.note.startswith(poison_note(self.strikes))
+
+    @property
+    def park_cause(self) -> ParkCause:
+        """Who has parked it, if its fate is `PARKED`."""
+        return ParkCause.AUTOMATIC if self.is_auto_parked else ParkCause.OPERATOR
 
 
 ShardChange = tuple[str, Shard | None, Shard | None]

@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.drained import DrainedShard, FailureMark
 from coordinator.core.model.events import Event
-from coordinator.core.model.shard import Fate, Shard, ShardChange
+from coordinator.core.model.shard import Fate, ParkCause, Shard, ShardChange
 from coordinator.core.model.types import CloseCause, Executor, Namespace, Reservation
 
 RING_NAMES_MAX: Final = 65_536
@@ -79,7 +79,7 @@ def classify_route_change(rows: Iterable[ShardChange]) -> RouteChange:
         before, after = _route(old), _route(new)
         if before == after:
             continue
-        if before is Fate.PARKED or after is Fate.PARKED:
+        if isinstance(before, ParkCause) or isinstance(after, ParkCause):
             return RouteChange.URGENT
         is_first = old is None or old.epoch == 0
         is_ended = new is None or new.marks.fate is Fate.RETIRED
@@ -96,7 +96,7 @@ def _route(shard: Shard | None) -> object:
     fate = shard.marks.fate
     if fate is None and shard.executor is not None:
         return shard.executor, shard.epoch, shard.marks.target
-    return fate if fate is Fate.PARKED else None
+    return shard.park_cause if fate is Fate.PARKED else None
 
 
 class RingEntry(NamedTuple):

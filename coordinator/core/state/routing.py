@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from itertools import chain, islice
 from typing import NamedTuple
 
-from coordinator.core.model.shard import Fate, Shard
+from coordinator.core.model.shard import Fate, ParkCause, Shard
 from coordinator.core.model.types import Executor
 from coordinator.core.state.changes import RingEntry
 from coordinator.core.state.namespace import NamespaceState
@@ -22,7 +22,7 @@ class Routing:
     """Shard key to (executor, epoch)."""
     moving: dict[str, str]
     """Shard key to handoff target."""
-    parked: list[str]
+    parked: dict[str, ParkCause]
     removed: list[str]
     """In a delta, the keys that have no owner and are not parked."""
     executors: dict[str, Executor]
@@ -34,7 +34,7 @@ class RoutingRows(NamedTuple):
 
     owners: dict[str, tuple[str, int]]
     moving: dict[str, str]
-    parked: list[str]
+    parked: dict[str, ParkCause]
     ownerless: list[str]
 
 
@@ -107,7 +107,7 @@ def _build_table(
 
 
 def _build_rows(shards: Iterable[tuple[str, Shard | None]]) -> RoutingRows:
-    rows = owners, moving, parked, ownerless = RoutingRows({}, {}, [], [])
+    rows = owners, moving, parked, ownerless = RoutingRows({}, {}, {}, [])
     for key, shard in shards:
         if shard is None:
             ownerless.append(key)
@@ -115,8 +115,10 @@ def _build_rows(shards: Iterable[tuple[str, Shard | None]]) -> RoutingRows:
             owners[key] = (shard.executor, shard.epoch)
             if shard.marks.target is not None:
                 moving[key] = shard.marks.target
+        elif shard.fate is Fate.PARKED:
+            parked[key] = shard.park_cause
         else:
-            (parked if shard.fate is Fate.PARKED else ownerless).append(key)
+            ownerless.append(key)
     return rows
 
 

@@ -39,7 +39,7 @@ def test_the_whole_table_names_every_owner_with_its_epoch_and_every_executor() -
         "2": ("e1", epoch_of(state, "2")),
     }
     assert list(table.executors) == ["e1", "e2"]
-    assert (table.moving, table.parked, table.removed) == ({}, [], [])
+    assert (table.moving, table.parked, table.removed) == ({}, {}, [])
 
 
 def test_a_router_that_is_up_to_date_gets_an_empty_delta() -> None:
@@ -81,14 +81,14 @@ def test_park_is_visible_immediately() -> None:
     namespace = namespace_of(state)
     revision = namespace.revision
     apply_ok(state, cmd.park("0"))
-    assert changes_after(namespace, revision).parked == ["0"]
+    assert changes_after(namespace, revision).parked == {"0": "operator"}
     acknowledge_release(state, "0")
-    assert changes_after(namespace, None).parked == ["0"]
+    assert changes_after(namespace, None).parked == {"0": "operator"}
     revision = namespace.revision
     apply_ok(state, cmd.unpark("0"))
     delta = changes_after(namespace, revision)
     # The shard is no longer parked, and has no owner yet.
-    assert (delta.parked, delta.removed) == ([], ["0"])
+    assert (delta.parked, delta.removed) == ({}, ["0"])
 
 
 def test_retirement_is_visible_immediately() -> None:

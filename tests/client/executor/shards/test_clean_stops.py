@@ -167,19 +167,22 @@ async def test_a_stop_between_two_runs_of_a_failing_task_is_not_clean(starts):
         assert not await starts.next_on("b")
 
 
-async def test_a_stop_that_leaves_a_thread_running_is_not_clean(starts):
+@pytest.mark.long
+async def test_a_stop_that_leaves_a_thread_running_is_not_clean():
     may_return = threading.Event()
 
     async def call_in_thread(_shard):
         await asyncio.to_thread(may_return.wait, 60)
 
-    async with starts.executor("a", "task", code=call_in_thread, leave_timeout_s=2):
-        await starts.first()
-    try:
-        async with starts.executor("b"):
-            assert not await starts.next_on("b")
-    finally:
-        may_return.set()
+    # The stop gives up on the thread before its release is overdue.
+    async with LocalCluster(policy={"handoff": {"release_timeout_s": 500}}) as cluster:
+        starts = Starts(cluster)
+        async with starts.executor("a", "task", code=call_in_thread):
+            await starts.first()
+            try:
+                assert not await starts.after_drain()
+            finally:
+                may_return.set()
 
 
 async def test_a_stop_after_a_lost_lease_is_not_clean(starts):
