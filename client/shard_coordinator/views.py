@@ -418,6 +418,7 @@ class ShardView(Struct, frozen=True):
     child_error: str | None = None  # of a child of its task, while no code has retrieved it
     jobs: list[JobView] = []  # only in single-shard responses
     running_s: float | None = None  # how long its task has run since the last of `failures`
+    parked_until: str | None = None  # expiry time of the park; every node sets it
 
 
 class ShardsPage(Struct, frozen=True):

@@ -339,6 +339,7 @@ _PARTS: Final[dict[str, Any]] = {
     "drained": list[tuple[str, DrainedShard]],
     "failure_marks": list[tuple[str, FailureMark]],
     "clean_stops": list[tuple[str, int]],
+    "park_ends": list[tuple[str, int]],
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -356,6 +357,7 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "drained": lambda namespace, rows: namespace.drained.update(rows),
     "failure_marks": lambda namespace, rows: namespace.failure_marks.update(rows),
     "clean_stops": NamespaceState.load_clean_stops,
+    "park_ends": lambda namespace, rows: namespace.park_ends.update(rows),
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -427,6 +429,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("drained", _drain_rows(namespace.drained))
         yield from _lazy_parts("failure_marks", _drain_rows(namespace.failure_marks))
         yield from _lazy_parts("clean_stops", iter(namespace.clean_stops.items()))
+        yield from _lazy_parts("park_ends", iter(namespace.park_ends.items()))
 
 
 def _drain_rows(records: Mapping[str, DrainedShard | FailureMark]) -> Iterator[tuple[str, Any]]:

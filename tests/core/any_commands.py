@@ -86,6 +86,7 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "key": KEYS,
     "note": ("", "why"),
     "replaces_auto_park": (False, True),
+    "creates": (False, True),
     "replaces_expiry": (False, True),
     "are_temporary": (False, True, True),
     "records_failures": (False, True),
@@ -190,11 +191,12 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
                     executor=pick((None, *EXECUTORS)),
                     pin=pick((None, None, "", "a")),
                     park_note=pick((None, None, None, "why")),
+                    park_until_ms=pick((None, None, 1)),
                     is_temporary=pick((None, False, True)),
                 )
                 for _ in range(pick((0, 1, 3)))
             )
-        case "keys" | "pins" | "reset" | "recovered":
+        case "keys" | "pins" | "parks" | "reset" | "recovered":
             return tuple(pick(KEYS) for _ in range(pick((0, 1, 2, 4))))
         case "claims" | "released" | "prepared" | "failed" | "clean_stops":
             return tuple(Claim(pick(KEYS), pick(_EPOCHS)) for _ in range(pick((0, 1, 1, 3))))

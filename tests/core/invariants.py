@@ -56,6 +56,11 @@ def namespace_violations(namespace: NamespaceState) -> list[str]:
         for key, epoch in namespace.clean_stops.epochs.items()
         if key not in namespace.shards or epoch > namespace.shards[key].epoch
     )
+    errors.extend(
+        f"shard {key!r} has an expiry, but no operator's park"
+        for key in namespace.park_ends
+        if key not in namespace.shards or namespace.shards[key].fate is not Fate.PARKED
+    )
     if info.lease_bound_s < info.policy.lease_ttl_s:
         errors.append(
             f"leases of {info.policy.lease_ttl_s} s beyond the bound {info.lease_bound_s}"

@@ -549,9 +549,22 @@ class Operator:
         """
         return await self._send(calls.shard(namespace, key, at))
 
-    async def drain_shard(self, namespace: str, key: Key, *, reason: str) -> views.ShardView:
-        """Park a shard: stop it and leave it unassigned."""
-        return await self._send(calls.shard_verb(namespace, key, "drain", {"reason": reason}))
+    async def drain_shard(
+        self,
+        namespace: str,
+        key: Key,
+        *,
+        reason: str,
+        expires_in_s: float | None = None,
+        create: bool = False,
+    ) -> views.ShardView:
+        """Park a shard: stop it and leave it unassigned. A repeated park replaces the expiry.
+
+        Raises `NotFound` for a key without a shard, such as one that has ended as idle. In an open
+        namespace, `create=True` parks that key too.
+        """
+        call = calls.park_shard(namespace, key, reason, expires_in_s=expires_in_s, create=create)
+        return await self._send(call)
 
     async def undrain_shard(self, namespace: str, key: Key, *, reason: str = "") -> views.ShardView:
         """Let a parked shard run again."""

@@ -214,6 +214,7 @@ SHARDS: Final = TableLayout(
         field_column("reserved", wide=True),
         field_column("why", wide=True),
         Column("LAST-ERROR", _last_error, needs="last_error child_error"),
+        Column("PARKED-UNTIL", lambda row: row.get("parked_until"), needs="parked_until"),
     ),
 )
 DRAINS: Final = TableLayout(

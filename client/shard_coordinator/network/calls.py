@@ -431,6 +431,14 @@ def shard_verb(
     return mutation("POST", path, views.ShardView, body)
 
 
+def park_shard(
+    namespace: str, key: Key, reason: str, *, expires_in_s: float | None, create: bool
+) -> Call[views.ShardView]:
+    """Park a shard. An older node rejects the options, so they are sent only if they are used."""
+    body = {"reason": reason, "expires_in_s": expires_in_s, "create": create or None}
+    return shard_verb(namespace, key, "drain", body)
+
+
 def declare_shards(namespace: str, keys: Sequence[Key]) -> Call[views.DeclareAnswer]:
     """Create shards in an open namespace."""
     return mutation(

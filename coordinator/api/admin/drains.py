@@ -18,7 +18,13 @@ from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_ex
 from coordinator.api.admin.other_namespaces import find_uses_elsewhere
 from coordinator.api.admin.previews import preview_checked_drain
 from coordinator.api.admin.route_table import RouteTable
-from coordinator.api.admin.submit import OriginFields, action_fields, expiry_ms, submit_command
+from coordinator.api.admin.submit import (
+    OriginFields,
+    action_fields,
+    expiry_ms,
+    for_duration,
+    submit_command,
+)
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import EXECUTOR, HOST, NS, ZONE
 from coordinator.api.dispatch.route import LeaderForwarding
@@ -75,7 +81,7 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         view.warnings.extend(overload)
         return ctx.respond(view, 200 if view.state == "drained" else 202)
 
-    would = f"drain {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
+    would = f"drain {kind} {name}{for_duration(ctx.body.expires_in_s)}"
     return await submit_command(
         ctx,
         command,
@@ -143,7 +149,7 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
         until_ms=until_ms,
         replaces_expiry=_replaces_expiry(existing, until_ms),
     )
-    would = f"cordon {kind} {name}{_format_duration(ctx.body.expires_in_s)}"
+    would = f"cordon {kind} {name}{for_duration(ctx.body.expires_in_s)}"
     warnings = [
         *no_executors(ctx.namespace, (kind, name)),
         *other_expiry(existing, command, "cordon"),
@@ -257,10 +263,6 @@ def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str
     if closed:
         more = f" and {len(closed) - _NAMED_MAX} more" if len(closed) > _NAMED_MAX else ""
         yield f"another drain or cordon still covers {', '.join(closed[:_NAMED_MAX])}{more}"
-
-
-def _format_duration(seconds: float | None) -> str:
-    return "" if seconds is None else f" for {seconds:g} s"
 
 
 def _respond_target(ctx: RequestContext[Any]) -> web.Response:

@@ -111,6 +111,7 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     drains = tuple(namespace.drains.values())
     cordons = tuple(cordon for cordon in namespace.cordons.values() if not cordon.is_automatic)
     temporary, jobs = namespace.temporary.copy(), namespace.jobs.copy()
+    park_ends = namespace.park_ends.copy()
     part = partial(BackupPart, namespace=info.name)
     action = partial(msgspec.convert, type=SavedAction, from_attributes=True)
 
@@ -129,7 +130,9 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
         for actions in _batches(map(action, cordons)):
             yield part(records=SavedRecords(saved_at_ms=at_ms, cordons=actions))
         kept = (
-            _record(shard, soft.vanished, is_temporary=shard.key in temporary)
+            _record(
+                shard, soft.vanished, park_ends.get(shard.key), is_temporary=shard.key in temporary
+            )
             for shard in shards
             if shard.fate is not Fate.RETIRED
         )
@@ -146,7 +149,9 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     return parts()
 
 
-def _record(shard: Shard, loads: VanishedLoads, *, is_temporary: bool) -> ShardRecord:
+def _record(
+    shard: Shard, loads: VanishedLoads, park_end_ms: int | None, *, is_temporary: bool
+) -> ShardRecord:
     is_parked = shard.fate is Fate.PARKED
     _, load, weight = next(iter(loads.entries([shard.key])), ("", None, 0.0))
     return ShardRecord(
@@ -159,6 +164,7 @@ def _record(shard: Shard, loads: VanishedLoads, *, is_temporary: bool) -> ShardR
         pin_reason=shard.pin_note,
         pin_until_ms=shard.pin_until_ms,
         parked=shard.note[:TEXT_CHARS_MAX] if is_parked else None,
+        parked_until_ms=park_end_ms,
         temporary=is_temporary or None,
     )
 

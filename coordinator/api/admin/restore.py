@@ -310,6 +310,7 @@ def _imported(
             pin_note=row.pin_reason,
             pin_until_ms=row.pin_until_ms,
             park_note=row.parked,
+            park_until_ms=row.parked_until_ms,
             # A backup omits the field for a declared shard, which a claim may have made temporary.
             is_temporary=bool(row.temporary) if is_restore else row.temporary,
         )

@@ -15,17 +15,20 @@ from coordinator.api.admin.submit import (
     PredictedEffect,
     action_fields,
     expiry_ms,
+    for_duration,
     origin_fields,
     submit_command,
 )
-from coordinator.api.dispatch.context import RequestContext
+from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import NS, SHARD
 from coordinator.api.dispatch.route import LIST_BYTES
+from coordinator.api.http.problems import ApiError
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.shards import (
     DeclareRequest,
     DeclareResponse,
     MoveRequest,
+    ParkRequest,
     PinRequest,
     ShardView,
 )
@@ -41,11 +44,15 @@ from coordinator.core.commands import (
     UnpinShard,
 )
 from coordinator.core.model.shard import Fate, ShardState
+from coordinator.core.model.types import NamespaceKind
 from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
 _shard_action = partial(routes.action, response=ShardView, statuses=(200, 202), errors=NO_SHARD)
 _NOT_FOUND: Final = ("shard_not_found", "executor_not_found")
+_CREATE_ADVICE: Final = (
+    "; if the key is right, and has ended or never run, park it with `--create` (create)"
+)
 
 
 @routes.action(
@@ -122,19 +129,22 @@ async def unpin(ctx: RequestContext[ReasonRequest]) -> web.Response:
     )
 
 
-@_shard_action(f"{SHARD}/drain", "shard_orders.drain")
-async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
+@_shard_action(f"{SHARD}/drain", "shard_orders.drain", errors=(*NO_SHARD, "quota_exceeded"))
+async def park(ctx: RequestContext[ParkRequest]) -> web.Response:
     """Park a shard: stop it and leave it unassigned."""
     store, shard = ctx.app.store, ctx.namespace.shards.get(ctx.key)
     # For an unassigned shard with strikes, an automatic park may already be in the log.
     may_be_auto_parked = shard is not None and (
         shard.is_auto_parked or (shard.state is ShardState.VACANT and bool(shard.strikes))
     )
+    fields, body = origin_fields(ctx), ctx.body
     command = ParkShard(
-        **origin_fields(ctx),
+        **fields,
         key=ctx.key,
-        note=ctx.body.reason,
+        note=body.reason,
         replaces_auto_park=may_be_auto_parked,
+        until_ms=expiry_ms(fields, body.expires_in_s),
+        creates=body.create,
     )
 
     async def execute(entry: Entry) -> Outcome:
@@ -143,14 +153,31 @@ async def park(ctx: RequestContext[ReasonRequest]) -> web.Response:
         soft.parks.postpone(command.key, ctx.app.clock.monotonic())
         return await store.execute(entry)
 
-    return await submit_command(
-        ctx,
-        command,
-        lambda _: _respond(ctx),
-        would=f"park shard {ctx.key}",
-        preview=lambda: preview_park(ctx),
-        execute=execute,
-    )
+    try:
+        return await submit_command(
+            ctx,
+            command,
+            lambda _: _respond(ctx),
+            would=f"park shard {ctx.key}{for_duration(body.expires_in_s)}",
+            preview=lambda: preview_park(ctx),
+            execute=execute,
+            warnings=[*_park_warnings(ctx.namespace, command)],
+        )
+    except ApiError as error:
+        is_open = (
+            error.reason == "shard_not_found" and ctx.namespace.info.kind is NamespaceKind.OPEN
+        )
+        if is_open and not body.create:
+            error.detail += _CREATE_ADVICE
+        raise
+
+
+def _park_warnings(namespace: NamespaceState, command: ParkShard) -> Iterator[str]:
+    shard, end_ms = namespace.shards.get(command.key), namespace.park_ends.get(command.key)
+    is_parked = shard is not None and shard.fate is Fate.PARKED and not shard.is_auto_parked
+    if is_parked and end_ms != command.until_ms:
+        end = "never" if end_ms is None else timestamp(end_ms)
+        yield f"shard {command.key} is already parked; this replaces its expiry ({end})"
 
 
 @_shard_action(f"{SHARD}/undrain", "shard_orders.undrain")

@@ -151,6 +151,7 @@ def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) 
         pinned_until=_optional_timestamp(shard.pin_until_ms),
         pin_reason=shard.pin_note,
         parked=shown_note(shard.note) if shard.fate is Fate.PARKED else None,
+        parked_until=_optional_timestamp(namespace.park_ends.get(shard.key)),
         strikes=[
             StrikeView(kind=strike.kind, executor=strike.executor, at=timestamp(strike.at_ms))
             for strike in shard.strikes

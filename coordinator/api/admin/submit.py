@@ -74,6 +74,11 @@ def expiry_ms(fields: OriginFields, expires_in_s: float | None) -> int | None:
     return None if expires_in_s is None else fields["at_ms"] + round(expires_in_s * 1000)
 
 
+def for_duration(expires_in_s: float | None) -> str:
+    """Return the end of a `would` phrase for an action that may expire."""
+    return "" if expires_in_s is None else f" for {expires_in_s:g} s"
+
+
 async def submit_command(
     ctx: RequestContext[Any],
     command: Command,

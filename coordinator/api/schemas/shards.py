@@ -21,6 +21,16 @@ class PinRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     expires_in_s: Lifetime | None = None  #: Remove the pin after this many seconds.
 
 
+class ParkRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Options for parking a shard."""
+
+    reason: Reason = ""
+    expires_in_s: Lifetime | None = None
+    """End the park after this many seconds. A repeated park replaces the expiry."""
+    create: bool = False
+    """In an open namespace, also park a key that has no shard now. It becomes a temporary shard."""
+
+
 class MoveRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Options for moving a shard."""
 
@@ -105,6 +115,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     pinned_until: str | None  #: When the pin expires; null if it does not.
     pin_reason: str  #: The operator's reason for the pin.
     parked: str | None  #: Why the shard is parked; null if it is not.
+    parked_until: str | None  #: When the park expires; null if it does not.
     strikes: list[StrikeView]  #: Recent failures, oldest first. Cleared after a healthy period.
     retiring: bool  #: Whether the shard will be deleted once its owner stops it.
     temporary: bool  #: Whether `idle_shard_ttl_s` applies: it was looked up but never declared.

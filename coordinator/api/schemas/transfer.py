@@ -35,6 +35,7 @@ class ShardRecord(
     pin_reason: Reason = ""
     pin_until_ms: UnixMs | None = None  #: The pin's expiry in Unix milliseconds.
     parked: Reason | None = None  #: The reason, if the shard is parked.
+    parked_until_ms: UnixMs | None = None  #: The park's expiry in Unix milliseconds.
     temporary: bool | None = None
     """Whether `idle_shard_ttl_s` applies. If omitted, a new or restored shard is declared."""
 

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from coordinator.core.model.actions import PARK_OPTIONS_FORMAT
 from coordinator.core.model.drained import (
     DRAIN_RESULTS_FORMAT,
     FAILED_PARTS_FORMAT,
@@ -148,13 +149,15 @@ class FinishDrains:
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ExpireActions:
-    """Remove the drains, cordons, pins and pause that have expired by `at_ms`."""
+    """Remove the drains, cordons, pins, parks and pause that have expired by `at_ms`."""
 
     namespace: str
     at_ms: int
     pins: tuple[str, ...] | None = field(default=None, metadata=since_format(3))
     """The shards whose pins to remove if they have expired. With None, each node takes them from
     its index, whose order differs between nodes."""
+    parks: tuple[str, ...] = field(default=(), metadata=since_format(PARK_OPTIONS_FORMAT))
+    """The shards whose parks to end if they have expired."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -2,6 +2,7 @@
 
 from dataclasses import dataclass, field
 
+from coordinator.core.model.actions import PARK_OPTIONS_FORMAT
 from coordinator.core.model.formats import PLACED_FORMAT, since_format
 from coordinator.core.model.types import Claim, Placement
 
@@ -59,6 +60,10 @@ class ParkShard:
     at_ms: int = 0
     replaces_auto_park: bool = field(default=False, metadata=since_format(2))
     """Turn an automatic park into this one, which the leader does not retry."""
+    until_ms: int | None = field(default=None, metadata=since_format(PARK_OPTIONS_FORMAT))
+    """When the park ends by itself."""
+    creates: bool = field(default=False, metadata=since_format(PARK_OPTIONS_FORMAT))
+    """Create a missing shard as a lookup would."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

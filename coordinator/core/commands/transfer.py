@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, field
 
-from coordinator.core.model.actions import Cordon, Drain
+from coordinator.core.model.actions import PARK_OPTIONS_FORMAT, Cordon, Drain
 from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecord
 from coordinator.core.model.policy import Policy
@@ -23,6 +23,7 @@ class ImportedShard:
     park_note: str | None = None
     is_temporary: bool | None = None
     """Whether the shard can time out. A new shard cannot, unless this is true."""
+    park_until_ms: int | None = field(default=None, metadata=since_format(PARK_OPTIONS_FORMAT))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

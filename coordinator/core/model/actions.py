@@ -13,6 +13,9 @@ from coordinator.core.model.formats import STANDBY_FORMAT, since_format
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Executor, Pause, TargetKind
 
+PARK_OPTIONS_FORMAT: Final = 9
+"""Lets a park expire, and create its shard."""
+
 Target = tuple[TargetKind, str]
 """The executor, host or zone that a drain or cordon applies to."""
 
@@ -83,12 +86,14 @@ class UndoState:
     note: str = ""
     """The reason for the pin or park."""
     until_ms: int | None = None
-    """The pin's expiry time."""
+    """The expiry time of the pin or park."""
     drain: Drain | None = None
     cordon: Cordon | None = None
     pause: Pause | None = None
     policy: Policy | None = None
     policy_version: int = 0
+    was_parked: bool = field(default=False, metadata=since_format(PARK_OPTIONS_FORMAT))
+    """Whether the action only changed the expiry of a park."""
 
 
 def targets_of(executor: Executor) -> tuple[Target, ...]:

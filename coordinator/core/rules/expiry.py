@@ -12,6 +12,7 @@ from coordinator.core.commands import Applied, ExpireActions, FinishDrains, Outc
 from coordinator.core.model.actions import Cordon, Drain, Target
 from coordinator.core.model.events import EventKind
 from coordinator.core.rules.admin import event_subject, owned_on
+from coordinator.core.rules.parks import end_park
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
 
@@ -51,7 +52,7 @@ def is_busy(namespace: NamespaceState, target: Target) -> bool:
 
 
 def expire_actions(txn: Transaction, command: ExpireActions) -> Outcome:
-    """Remove expired drains, cordons, pins and the balancer pause."""
+    """Remove expired drains, cordons, pins, parks and the balancer pause."""
     now_ms = command.at_ms
     drains = _find_expired(txn.base.drains.items(), now_ms)
     cordons = _find_expired(txn.base.cordons.items(), now_ms)
@@ -61,13 +62,13 @@ def expire_actions(txn: Transaction, command: ExpireActions) -> Outcome:
     for target, cordon in cordons:
         txn.cordons[target] = None
         _emit_expired(txn, EventKind.CORDON_ENDED, target, cordon)
-    pins = _expire_pins(txn, command)
+    pins, parks = _expire_pins(txn, command), _expire_parks(txn, command)
     pause = txn.base.info.pause
     is_resumed = pause is not None and pause.until_ms is not None and pause.until_ms <= now_ms
     if pause is not None and is_resumed:
         txn.info = replace(txn.base.info, pause=None)
         txn.emit(EventKind.BALANCER_RESUMED, now_ms, cause=EXPIRED, reason=pause.reason)
-    return Applied(count=len(drains) + len(cordons) + pins + is_resumed)
+    return Applied(count=len(drains) + len(cordons) + pins + parks + is_resumed)
 
 
 def _find_expired[Action: (Drain, Cordon)](
@@ -102,6 +103,15 @@ def _expire_pins(txn: Transaction, command: ExpireActions) -> int:
             cause=EXPIRED,
             reason=shard.pin_note,
         )
+    return len(keys)
+
+
+def _expire_parks(txn: Transaction, command: ExpireActions) -> int:
+    ends, now_ms = txn.base.park_ends, command.at_ms
+    keys = [key for key in dict.fromkeys(command.parks) if key in ends and ends[key] <= now_ms]
+    for shard in filter(None, map(txn.shard, keys)):  # its pin may have expired too
+        txn.emit(EventKind.SHARD_UNPARKED, now_ms, shard=shard, cause=EXPIRED, reason=shard.note)
+        end_park(txn, shard)
     return len(keys)
 
 

@@ -1,4 +1,4 @@
-"""Rules that declare, retire, park and pin shards."""
+"""Rules that declare, retire and pin shards."""
 
 from coordinator.core.commands import (
     Applied,
@@ -6,18 +6,16 @@ from coordinator.core.commands import (
     DeclareShards,
     NoteStrays,
     Outcome,
-    ParkShard,
     PinShard,
     Reason,
     Refused,
     RetireShard,
-    UnparkShard,
     UnpinShard,
 )
 from coordinator.core.model.actions import UndoState
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
-from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
+from coordinator.core.model.shard import Cause, Fate, Shard
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.rules.handoffs import assign, release_for
 from coordinator.core.state.transaction import Transaction
@@ -81,7 +79,7 @@ def retire(txn: Transaction, command: RetireShard) -> Outcome:
         return Refused(Reason.CONFLICT, "shards of a fixed namespace cannot be retired; park them")
     shard = txn.shard(command.key)
     if shard is None:
-        return _not_found(command.key)
+        return not_found(command.key)
     if shard.fate is not Fate.RETIRED:
         txn.emit(
             EventKind.SHARD_RETIRED,
@@ -97,60 +95,11 @@ def retire(txn: Transaction, command: RetireShard) -> Outcome:
     return Applied(resource=command.key)
 
 
-def park(txn: Transaction, command: ParkShard) -> Outcome:
-    """Remove a shard from routing and tell its owner to stop it."""
-    shard = shard_to_keep(txn, command.key)
-    if shard is None:
-        return _not_found(command.key)
-    if shard.fate is Fate.RETIRED:
-        return Refused(Reason.CONFLICT, f"shard {command.key!r} is being retired")
-    if command.replaces_auto_park and shard.is_auto_parked:
-        shard = shard.replace(fate=None, strikes=())
-    if shard.fate is None:
-        txn.emit(
-            EventKind.SHARD_PARKED,
-            command.at_ms,
-            shard=shard,
-            executor=shard.executor,
-            by=command.by,
-            reason=command.note,
-            former=UndoState(),
-        )
-        shard = shard.replace(note=command.note)
-        if shard.executor is None:
-            txn.free(shard.replace(fate=Fate.PARKED), Cause.OPERATOR)
-        else:
-            release_for(txn, shard, Fate.PARKED)
-    return Applied(resource=command.key)
-
-
-def unpark(txn: Transaction, command: UnparkShard) -> Outcome:
-    """Let a parked shard be assigned again. A stop in progress completes first."""
-    shard = txn.shard(command.key)
-    if shard is None:
-        return _not_found(command.key)
-    if shard.fate is Fate.PARKED:
-        state = ShardState.VACANT if shard.executor is None else shard.state
-        former = UndoState(note=shard.note)
-        # Clear the strikes, or the shard would be parked again immediately.
-        txn.put(shard.replace(fate=None, state=state, note="", strikes=()))
-        txn.emit(
-            EventKind.SHARD_UNPARKED,
-            command.at_ms,
-            shard=shard,
-            by=command.by,
-            reason=command.reason,
-            former=former,
-        )
-        return Applied(resource=command.key, count=1)
-    return Applied(resource=command.key)
-
-
 def pin(txn: Transaction, command: PinShard) -> Outcome:
     """Pin a shard to an executor. The leader then moves it there."""
     shard = shard_to_keep(txn, command.key)
     if shard is None:
-        return _not_found(command.key)
+        return not_found(command.key)
     is_restarting = command.executor in txn.base.reservations
     if txn.executor(command.executor) is None and not is_restarting:
         return Refused(Reason.EXECUTOR_NOT_FOUND, f"no executor {command.executor!r}")
@@ -187,7 +136,7 @@ def unpin(txn: Transaction, command: UnpinShard) -> Outcome:
     """Remove a shard's pin."""
     shard = txn.shard(command.key)
     if shard is None:
-        return _not_found(command.key)
+        return not_found(command.key)
     if shard.pin is not None:
         txn.put(shard.replace(pin=None, pin_note="", pin_until_ms=None))
         txn.emit(
@@ -221,5 +170,6 @@ def _pin_undo_state(shard: Shard) -> UndoState:
     return UndoState(pin=shard.pin, note=shard.pin_note, until_ms=shard.pin_until_ms)
 
 
-def _not_found(key: str) -> Refused:
+def not_found(key: str) -> Refused:
+    """Build the refusal for a key without a shard."""
     return Refused(Reason.SHARD_NOT_FOUND, f"no shard {key!r}")

@@ -26,7 +26,7 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, NamespaceKind
-from coordinator.core.rules import admin, jobs, shards, standby
+from coordinator.core.rules import admin, jobs, parks, shards, standby
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
 
@@ -165,16 +165,17 @@ def _merge_shard(txn: Transaction, shard: Shard, row: ImportedShard, by: str) ->
             at_ms=at_ms,
         )
         shards.set_pin(txn, shard, pin)
-    if row.park_note is not None:
+    if row.park_note is not None and _is_current(txn, row.park_until_ms):
         park = ParkShard(
             namespace=name,
             key=key,
             note=row.park_note,
             by=by,
             at_ms=at_ms,
-            replaces_auto_park=row.park_note != shard.note,
+            replaces_auto_park=row.park_note != shard.note or row.park_until_ms is not None,
+            until_ms=row.park_until_ms,
         )
-        shards.park(txn, park)
+        parks.park(txn, park)
 
 
 def _missing[Action: (Drain, Cordon)](

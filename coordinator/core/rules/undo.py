@@ -31,7 +31,7 @@ from coordinator.core.model.actions import UndoState
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.shard import HANDOFF_STATES, Shard
 from coordinator.core.model.types import TargetKind
-from coordinator.core.rules import admin, handoffs, shards
+from coordinator.core.rules import admin, handoffs, parks, shards
 from coordinator.core.state.transaction import Transaction
 
 _SUBJECTS: Final = {
@@ -170,19 +170,25 @@ def _start_cordon(action: _Action) -> Outcome:
 
 
 def _unpark(action: _Action) -> Outcome:
-    return shards.unpark(
+    """End the park, or restore its former expiry if the action only changed that."""
+    if action.former.was_parked and not _has_expired(action.former.until_ms, action.command):
+        return _park(action)
+    return parks.unpark(
         action.txn,
         UnparkShard(**action.common, key=action.event.shard or "", reason=action.command.reason),
     )
 
 
 def _park(action: _Action) -> Outcome:
-    return shards.park(
+    if _has_expired(action.former.until_ms, action.command):
+        return _refuse_expired(action.event)
+    return parks.park(
         action.txn,
         ParkShard(
             **action.common,
             key=action.event.shard or "",
             note=action.command.reason or action.former.note,
+            until_ms=action.former.until_ms,
         ),
     )
 

@@ -36,6 +36,7 @@ class ChangeSet:
     temporary: dict[str, bool] = field(default_factory=dict)
     clean_stops: dict[str, int | None] = field(default_factory=dict)
     clears_clean_stops: bool = False
+    park_ends: dict[str, int | None] = field(default_factory=dict)
     drained: dict[str, DrainedShard] = field(default_factory=dict)
     failure_marks: dict[str, FailureMark | None] = field(default_factory=dict)
     info: Namespace | None = None
@@ -55,6 +56,7 @@ class ChangeSet:
             or self.temporary
             or self.clean_stops
             or self.clears_clean_stops
+            or self.park_ends
             or self.drained
             or self.failure_marks
             or self.info is not None

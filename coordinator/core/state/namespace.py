@@ -18,7 +18,7 @@ from coordinator.core.model.jobs import JobRecords
 from coordinator.core.model.load_checkpoint import SavedLoads
 from coordinator.core.model.ownership_history import OwnershipHistory, OwnershipRow
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
-from coordinator.core.model.shard import HANDOFF_STATES, UNMARKED, VACANT, Shard, ShardChange
+from coordinator.core.model.shard import HANDOFF_STATES, UNMARKED, VACANT, Fate, Shard, ShardChange
 from coordinator.core.model.types import (
     CloseCause,
     Executor,
@@ -75,6 +75,7 @@ class NamespaceImage:
     drained: Mapping[str, DrainedShard] = field(default_factory=dict)
     failure_marks: Mapping[str, FailureMark] = field(default_factory=dict)
     clean_stops: Mapping[str, int] = field(default_factory=dict)
+    park_ends: Mapping[str, int] = field(default_factory=dict)
 
 
 class NamespaceState:
@@ -110,6 +111,7 @@ class NamespaceState:
         "key_order",
         "memory",
         "misplaced",
+        "park_ends",
         "pinned",
         "placeable",
         "pools",
@@ -154,6 +156,8 @@ class NamespaceState:
         """Keys of the pinned shards that their pin's executor does not own."""
         self.expiring: dict[str, int] = {}
         """The expiry times of the pins that have one, by key."""
+        self.park_ends: dict[str, int] = {}
+        """The expiry times of the parks that have one, by key."""
         self.temporary: dict[str, None] = {}
         """Keys of the shards that can time out, because a lookup and no operator created them."""
         self.clean_stops = CleanStops()
@@ -359,6 +363,7 @@ class NamespaceState:
             self.drained,
             self.failure_marks,
             self.clean_stops.epochs,
+            self.park_ends,
             *flat,
             *strikes,
             *per_executor,
@@ -388,6 +393,7 @@ class NamespaceState:
         self.clean_stops.commit(changes.clean_stops, rows)
         if changes.clears_clean_stops or self.info.window is not None:
             self.clean_stops.epochs.clear()  # a claim window means that entries may be lost
+        self._commit_park_ends(changes.park_ends, rows)
         affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
         changed_executors = dict.fromkeys(changes.executors)
@@ -409,6 +415,12 @@ class NamespaceState:
         if changes.events:
             self.events.add(revision, changes.events)
         self.revision = revision
+
+    def _commit_park_ends(self, changed: Mapping[str, int | None], rows: list[ShardChange]) -> None:
+        merge(self.park_ends, changed)
+        for key, _, new in rows if self.park_ends else ():
+            if new is None or new.marks.fate is not Fate.PARKED:
+                self.park_ends.pop(key, None)
 
     def _commit_closed(self, changes: ChangeSet) -> None:
         if changes.clears_closed:
@@ -606,6 +618,7 @@ class NamespaceState:
             drained=self.drained.copy(),
             failure_marks=self.failure_marks.copy(),
             clean_stops=self.clean_stops.epochs.copy(),
+            park_ends=self.park_ends.copy(),
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -631,6 +644,7 @@ class NamespaceState:
         state.jobs.update(image.jobs)
         state.drained.update(image.drained)
         state.failure_marks.update(image.failure_marks)
+        state.park_ends.update(image.park_ends)
         state.load_clean_stops(image.clean_stops.items())
         return state
 

@@ -44,6 +44,7 @@ export function renderShard(shard, { pool, open }) {
       ["Epoch", shard.epoch],
       ["Pinned to", shard.pinned],
       ["Parked", shard.parked],
+      ["Parked until", shard.parked_until && formatTime(new Date(shard.parked_until))],
       ["Cooldown left", shard.cooldown_left_s ? formatDuration(shard.cooldown_left_s) : null],
       ["Since", shard.since && formatTime(new Date(shard.since))],
       ["Previous owner", shard.previous],

@@ -227,16 +227,21 @@ async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_actio
         assert actions[-1]["kind"] == "shard_parked"
 
 
-async def test_a_failover_does_not_wait_for_the_format_that_describes_it(cluster: UpgradingCluster):
+async def start_with_n3_below(cluster: UpgradingCluster, number):
+    """Start all nodes and create `jobs`. n1 leads, and n3 cannot read this format."""
     older = copy.copy(FORMATS)
-    older.newest = DESCRIPTIONS_FORMAT - 1
+    older.newest = number - 1
     for name, formats in (("n1", FORMATS), ("n2", FORMATS), ("n3", older)):
         await cluster.start_node(name, formats)
     await cluster.wait_until_ready("n1")
     await cluster.transfer_leadership_to("n1")
+    await cluster.request("n1", "PUT", JOBS, {"kind": "open", "policy": {"initial_hold_s": 0}})
+    await close_claim_window(cluster.nodes.values(), "jobs")
+
+
+async def test_a_failover_does_not_wait_for_the_format_that_describes_it(cluster: UpgradingCluster):
+    await start_with_n3_below(cluster, DESCRIPTIONS_FORMAT)
     async with api_client(cluster.nodes["n1"]) as api:
-        await api.request("PUT", JOBS, {"kind": "open"})
-        await close_claim_window(cluster.nodes.values(), "jobs")
 
         async def reason_for_losing(name):
             await api.join(JOBS, name, incarnation="a")
@@ -249,3 +254,29 @@ async def test_a_failover_does_not_wait_for_the_format_that_describes_it(cluster
         await cluster.stop_node("n3")
         await cluster.upgrade_n3()
         assert await reason_for_losing("e2") == "its process has exited"
+
+
+async def test_clean_stops_and_the_options_of_a_park_wait_for_the_last_node(
+    cluster: UpgradingCluster,
+):
+    await start_with_n3_below(cluster, 9)
+    async with api_client(cluster.nodes["n1"]) as api:
+        assert not (await api.heartbeat(JOBS, "e1")).body["accepts_clean_stops"]
+        await api.post(f"{JOBS}/shards", {"keys": ["a"]})
+        claims = [{"key": "a", "epoch": (await api.look_up_owner(JOBS, "a"))["epoch"]}]
+        for option in ({"create": True}, {"expires_in_s": 60}):
+            refused = await api.post(f"{JOBS}/shards/a/drain", option)
+            assert (refused.status, "Upgrade every node" in refused.body["detail"]) == (409, True)
+
+        # A confirmation that comes nevertheless must not hold up its release.
+        await api.post(f"{JOBS}/shards/a/drain", {})
+        acks = {"incarnation": "e1-a", "released": claims, "clean_stops": claims}
+        assert (await api.post(f"{JOBS}/executors/e1/acks", acks)).status == 200
+        assert (await api.get(f"{JOBS}/shards/a")).body["state"] == "parked"
+        assert cluster.state.format < 9
+
+        await cluster.stop_node("n3")
+        await cluster.upgrade_n3()
+        assert (await api.heartbeat(JOBS, "e1", sequence=2)).body["accepts_clean_stops"]
+        assert (await api.post(f"{JOBS}/shards/a/drain", {"expires_in_s": 60})).status == 200
+        assert cluster.state.format == 9

@@ -54,6 +54,25 @@ async def test_park_and_unpark_are_aliases(shardctl, operator, namespace):
     assert (await operator.shard(namespace, "a")).parked is None
 
 
+async def test_a_missing_key_is_parked_on_request_and_for_a_time(shardctl, operator, namespace):
+    refused = await shardctl("shard park a --reason spam")
+    assert refused.status == cli_errors.NOT_FOUND
+    assert "--create" in refused.err
+    line = "shard park a --reason spam --create --expires-in 2h"
+    assert "park shard a for 7200 s" in (await shardctl(f"{line} --dry-run")).err
+    assert (await shardctl("shard list -o name")).lines == []
+
+    parked = await shardctl(f"{line} --wait")
+    until = (await operator.shard(namespace, "a")).parked_until
+    assert f"a is parked until {until}" in parked.err
+    header, row = (await shardctl("shard list")).rows
+    assert (header[-1], row[-1]) == ("PARKED-UNTIL", until)
+
+    repeated = await shardctl("shard park a --reason spam")
+    assert f"this replaces its expiry ({until})" in repeated.err
+    assert (await operator.shard(namespace, "a")).parked_until is None
+
+
 async def test_parking_requires_a_reason_but_unpinning_does_not(shardctl, operator, namespace):
     await operator.declare_shards(namespace, ["a"])
     result = await shardctl("shard drain a")

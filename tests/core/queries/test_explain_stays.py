@@ -7,6 +7,7 @@ balancer's `rule` that keeps the shard from it and with that rule in `words`.
 """
 
 import math
+from dataclasses import replace
 
 import pytest
 
@@ -147,6 +148,8 @@ def test_a_parked_shard_waits_for_an_operator() -> None:
     world.apply_command(cmd.park("0"))
     # The command that unparks a shard is `shardctl shard undrain`.
     assert "undrains" in explain_shard(world, "0").stays
+    world.apply_command(replace(cmd.park("0"), until_ms=2**50))
+    assert "park expires" in explain_shard(world, "0").stays
 
 
 # Unassigned shards.

@@ -73,6 +73,14 @@ def test_a_confirmation_neither_releases_the_shard_nor_describes_its_own_epoch(s
     assert not follows_clean_stop(state)
 
 
+def test_a_confirmation_concerns_only_its_shard(state):
+    hand_over_cleanly(state)
+    apply_ok(state, cmd.declare_shards("other"))
+    assign_shards(state, ("other", "e2"))
+    assert follows_clean_stop(state)
+    assert not namespace_of(state).clean_stops.precedes("other", epoch_of(state, "other"))
+
+
 def test_a_confirmation_lasts_while_the_shard_is_vacant_or_parked(state):
     leave_cleanly(state)
     apply_ok(state, commands.ParkShard(namespace=NS, key="0", note=""))

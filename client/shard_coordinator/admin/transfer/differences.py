@@ -28,6 +28,7 @@ class Contents:
     shards: dict[str, ShardRecord] = field(default_factory=dict)
     # Actions are stored with their expiry.
     pins: dict[str, tuple[str, int | None]] = field(default_factory=dict)
+    parks: dict[str, int | None] = field(default_factory=dict)
     drains: dict[Target, int | None] = field(default_factory=dict)
     cordons: dict[Target, int | None] = field(default_factory=dict)
     pauses: dict[str, int | None] = field(default_factory=dict)  # at most one
@@ -49,8 +50,9 @@ class Contents:
             contents.pauses["balancer"] = pause.get("until_ms")
         for records in copy.records():
             for shard in records.shards:
-                has_marks = shard.temporary or shard.parked is not None
-                contents.shards[shard.key] = shard if has_marks else _PLAIN
+                contents.shards[shard.key] = shard if shard.temporary else _PLAIN
+                if shard.parked is not None and is_current(shard.parked_until_ms):
+                    contents.parks[shard.key] = shard.parked_until_ms
                 if shard.pin and is_current(shard.pin_until_ms):
                     contents.pins[shard.key] = shard.pin, shard.pin_until_ms
             for saved, table in (
@@ -61,11 +63,6 @@ class Contents:
                     if is_current(action.get("until_ms")):
                         table[action["kind"], action["target"]] = action.get("until_ms")
         return contents
-
-    @property
-    def parks(self) -> set[str]:
-        """The keys of the parked shards."""
-        return {key for key, shard in self.shards.items() if shard.parked is not None}
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,7 +81,7 @@ class Removals:
         return Removals(
             shards=[key for key in self.shards if key in live.shards],
             pins=[record for record in self.pins if record.key in live.pins],
-            parks=sorted(live.parks.intersection(self.parks)),
+            parks=[key for key in self.parks if key in live.parks],
             drains=[target for target in self.drains if target in live.drains],
             cordons=[target for target in self.cordons if target in live.cordons],
             pauses=[name for name in self.pauses if name in live.pauses],
@@ -100,7 +97,7 @@ def removals(saved: Contents, live: Contents, *, has_executors: bool) -> Removal
             ShardRecord(key, pin="", temporary=live.shards[key].temporary)
             for key in sorted(live.pins.keys() - saved.pins.keys() - shards)
         ],
-        parks=sorted(live.parks - saved.parks - shards),
+        parks=sorted(live.parks.keys() - saved.parks.keys() - shards),
         drains=[target for target, _ in live.drains.items() - saved.drains.items()],
         cordons=[target for target, _ in live.cordons.items() - saved.cordons.items()],
         pauses=[name for name, _ in live.pauses.items() - saved.pauses.items()],
@@ -125,6 +122,11 @@ def differences(
         "delete shards": removed.shards,
         "let shards time out": [key for key in flipped if saved.shards[key].temporary],
         "unpark": removed.parks,
+        "change the expiry of parks": [
+            key
+            for key, until_ms in saved.parks.items()
+            if live.parks.get(key, until_ms) != until_ms
+        ],
         "unpin": [record.key for record in removed.pins],
         "change pins": [f"{key} to {saved.pins[key][0]}" for key in pins & live.pins.keys()],
         "undrain": _names(removed.drains),
@@ -133,10 +135,10 @@ def differences(
     }
     disruptions: dict[str, Collection[str]] = {
         "add pools": saved.pools.keys() - live.pools.keys(),
-        "park": (saved.parks - live.parks) & existing,
+        "park": (saved.parks.keys() - live.parks.keys()) & existing,
         "pin": [f"{key} to {saved.pins[key][0]}" for key in pins - live.pins.keys()],
         "create pinned shards, which run even if no executor lists them": (
-            saved.pins.keys() - existing - saved.parks
+            saved.pins.keys() - existing - saved.parks.keys()
         ),
         "drain": _names(saved.drains.keys() - (live.drains.keys() - removed.drains)),
     }

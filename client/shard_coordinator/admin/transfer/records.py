@@ -19,6 +19,7 @@ class ShardRecord(Struct, frozen=True, gc=False, omit_defaults=True):
     pin_until_ms: int | None = None
     parked: str | None = None  # the reason, if it is parked
     temporary: bool | None = None  # whether it can time out; by default a new shard cannot
+    parked_until_ms: int | None = None
 
 
 class ImportReport(Struct, frozen=True):

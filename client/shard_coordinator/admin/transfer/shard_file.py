@@ -26,6 +26,7 @@ COLUMNS: Final = (
     "pinned_until",
     "parked",
     "park_reason",
+    "parked_until",
 )
 
 # The API's limits, checked here so that an error can name the row.
@@ -104,14 +105,16 @@ def _record(fields: _Fields) -> ShardRecord:
         pin = (pin or executor) if is_pinned else ""
         if pin is None:
             raise ValueError(f"{key!r:.60} is pinned, so it needs an executor")
+    is_parked, parked_until_ms = _flag(fields, "parked"), _time_ms(fields, "parked_until")
     return ShardRecord(
         key=key,
         executor=executor,
         load=_load(fields.get("load")),
         pin=pin,
         pin_reason=_text(fields, "pin_reason"),
-        pin_until_ms=_time_ms(_text(fields, "pinned_until")),
-        parked=_text(fields, "park_reason") if _flag(fields, "parked") else None,
+        pin_until_ms=_time_ms(fields, "pinned_until"),
+        parked=_text(fields, "park_reason") if is_parked else None,
+        parked_until_ms=parked_until_ms if is_parked else None,
     )
 
 
@@ -154,24 +157,28 @@ def _load(value: object) -> float | None:
     raise ValueError(f"the load must be a number from 0 to {_LOAD_MAX:g}, not {value!r:.60}")
 
 
-def _time_ms(text: str) -> int | None:
-    if not text:
+def _time_ms(fields: _Fields, column: str) -> int | None:
+    if not (text := _text(fields, column)):
         return None
     with contextlib.suppress(ValueError):
         if (at := datetime.fromisoformat(text)).tzinfo is not None:
             return max(0, round(at.timestamp() * 1000))
-    raise ValueError(f"pinned_until must be a time like 2030-01-31T12:00:00Z, not {text!r:.60}")
+    raise ValueError(f"{column} must be a time like 2030-01-31T12:00:00Z, not {text!r:.60}")
+
+
+def _time_text(at_ms: int | None) -> str | None:
+    return None if at_ms is None else datetime.fromtimestamp(at_ms / 1000, UTC).isoformat()
 
 
 def file_fields(record: ShardRecord) -> dict[str, Any]:
     """A shard's values by column. Beyond the basic columns, only those in use are included."""
-    until = record.pin_until_ms
     extra = {
         "pinned_to": record.pin != record.executor and record.pin,
         "pin_reason": record.pin_reason,
-        "pinned_until": until and datetime.fromtimestamp(until / 1000, UTC).isoformat(),
+        "pinned_until": _time_text(record.pin_until_ms),
         "parked": record.parked is not None,
         "park_reason": record.parked,
+        "parked_until": _time_text(record.parked_until_ms),
     }
     basic = (record.key, record.executor, record.load, bool(record.pin))
     return dict(zip(BASIC_COLUMNS, basic, strict=True)) | {k: v for k, v in extra.items() if v}

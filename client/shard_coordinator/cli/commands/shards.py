@@ -276,6 +276,10 @@ async def pin(
 @command(shard, "drain", aliases=("park",), is_change=True)
 @_key_options
 @click.option("--reason", required=True, help="Reason to record in the event log.")
+@click.option(
+    "--expires-in", "expires_in_s", type=DURATION, help="Expire after this time, such as 2h."
+)
+@click.option("--create", is_flag=True, help="Also park a key that has ended, or has never run.")
 @wait_options
 async def drain(
     session: Session,
@@ -283,16 +287,22 @@ async def drain(
     key: str | None,
     key_option: str | None,
     reason: str,
+    expires_in_s: float | None,
+    create: bool,
     wait: bool,
     timeout_s: float,
 ) -> int:
     """Park a shard: stop it and leave it unassigned until `undrain`."""
     target = _resolve_key(key, key_option)
-    call = calls.shard_verb(session.namespace, target, "drain", {"reason": reason})
+    call = calls.park_shard(
+        session.namespace, target, reason, expires_in_s=expires_in_s, create=create
+    )
     period = await failed_stops.from_now(session, wait=wait)
 
     def describe(view: ShardView) -> str:
-        return f"{target} is parked" + ("" if view.state == "parked" else " once it has stopped")
+        until = "" if view.parked_until is None else f" until {view.parked_until}"
+        once = "" if view.state == "parked" else " once it has stopped"
+        return f"{target} is parked{until}{once}"
 
     result = await session.change(call, "key", describe)
     if result is None or not wait:

@@ -186,11 +186,17 @@ def plan_action_expiry(
         commands.append(
             FinishDrains(namespace=namespace.info.name, targets=tuple(finished), at_ms=at_ms)
         )
-    expired = compress(namespace.expiring, map(at_ms.__ge__, namespace.expiring.values()))
-    pins = tuple(islice(expired, CLAIMS_MAX))
-    if pins or any(end_ms <= at_ms for end_ms in _ends_ms(namespace)):
-        commands.append(ExpireActions(namespace=namespace.info.name, at_ms=at_ms, pins=pins))
+    pins, parks = _expired(namespace.expiring, at_ms), _expired(namespace.park_ends, at_ms)
+    if pins or parks or any(end_ms <= at_ms for end_ms in _ends_ms(namespace)):
+        commands.append(
+            ExpireActions(namespace=namespace.info.name, at_ms=at_ms, pins=pins, parks=parks)
+        )
     return commands
+
+
+def _expired(ends_ms: dict[str, int], at_ms: int) -> tuple[str, ...]:
+    """As many of the keys whose time is over as one command takes."""
+    return tuple(islice(compress(ends_ms, map(at_ms.__ge__, ends_ms.values())), CLAIMS_MAX))
 
 
 def _finished(namespace: NamespaceState, has_work: Callable[[Executor], bool]) -> list[Target]:
@@ -207,8 +213,9 @@ def _finished(namespace: NamespaceState, has_work: Callable[[Executor], bool]) -
 
 
 def next_action_expiry(namespace: NamespaceState, now: float, at_ms: int) -> float | None:
-    """When the next pin, drain, cordon or pause expires, unless the wall clock is changed."""
-    end_ms = min(chain(namespace.expiring.values(), _ends_ms(namespace)), default=None)
+    """When the next pin, park, drain, cordon or pause expires, unless the wall clock is changed."""
+    of_shards = chain(namespace.expiring.values(), namespace.park_ends.values())
+    end_ms = min(chain(of_shards, _ends_ms(namespace)), default=None)
     return None if end_ms is None else now + (end_ms - at_ms) / 1000
 
 

@@ -207,3 +207,17 @@ async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after
             await cluster.elect()
         await operator.restore_backup(newer, replace=True)
         assert await fetch_backup_contents(operator) == expected
+
+
+async def test_a_restore_brings_back_a_parks_expiry_and_skips_a_park_that_is_over(backup_file):
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.drain_shard(NAMESPACE, "brief", reason="", expires_in_s=2, create=True)
+        saved = await operator.drain_shard(NAMESPACE, "a", reason="", expires_in_s=600, create=True)
+        await operator.save_backup(backup_file)
+        await operator.drain_shard(NAMESPACE, "a", reason="")
+        await cluster.advance(5)
+        summary = await operator.restore_backup(backup_file)
+        assert items_by_change(summary) == {"change the expiry of parks": ["a"]}
+        assert (await operator.shard(NAMESPACE, "a")).parked_until == saved.parked_until
+        assert (await operator.shard(NAMESPACE, "brief")).parked is None

@@ -18,7 +18,7 @@ from tests.client.admin.transfer.clusters import NAMESPACE, replace_with_empty_c
 
 RESTORED = {
     "ClusterImage": "namespaces",
-    "NamespaceImage": "info shards drains cordons temporary jobs",
+    "NamespaceImage": "info shards drains cordons temporary jobs park_ends",
     "Namespace": "name kind shard_count policy pause",
     "Pause": "reason by since_ms until_ms",
     "Shard": "key marks",
@@ -75,7 +75,8 @@ def restored_values(value):
     kind = type(value).__name__
     for name in RESTORED[kind].split():
         field = getattr(value, name)
-        items = sum(field.values(), ()) if isinstance(field, dict) else field
+        items = sum(field.values(), ()) if name == "jobs" else field
+        items = tuple(items.items()) if isinstance(items, dict) else items
         for item in items if isinstance(items, tuple) else [items]:
             is_record = type(item).__name__ in RESTORED
             yield f"{kind}.{name}", is_record or item
@@ -97,7 +98,7 @@ async def test_the_fields_that_are_listed_as_restored_come_back(tmp_path):
         await operator.pause_balance(NAMESPACE, **action)
         rows = (
             ImportedShard(key="a", pin="e1", pin_note="large", pin_until_ms=2 * 10**12),
-            ImportedShard(key="b", park_note="broken", is_temporary=True),
+            ImportedShard(key="b", park_note="broken", park_until_ms=2 * 10**12, is_temporary=True),
         )
         jobs = (("a", JobRecord("sync", 9, 2, 3, 4, "OSError", 1)),)
         cluster._node.state.apply(

@@ -147,7 +147,8 @@ RECORDS = st.builds(
     pin_reason=st.text("a\r\n\t '=\""),
     pin_until_ms=st.none() | st.integers(1, 2**42),
     parked=st.none() | st.text(),
-)
+    parked_until_ms=st.none() | st.integers(1, 2**42),
+).filter(lambda record: record.parked is not None or record.parked_until_ms is None)
 
 
 @given(st.lists(RECORDS, max_size=4, unique_by=lambda record: record.key))
