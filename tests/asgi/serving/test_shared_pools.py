@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import dataclasses
 from typing import Annotated
 
 import pytest
@@ -9,7 +10,7 @@ from fastapi import BackgroundTasks, Depends, Request
 from fastapi.responses import StreamingResponse
 
 from shard_coordinator.asgi.serving import held_read
-from tests.asgi.serving.stored_service import add, after, read, service_of
+from tests.asgi.serving.stored_service import WRITE_S, add, after, read, service_of
 
 POOL_SIZE = 3
 READ_S = 1
@@ -228,3 +229,16 @@ async def test_a_held_stream_that_fails_is_not_sent_later(service):
     reply = await held(service, handler)
     await asyncio.sleep(10)
     assert (reply.status, type(reply.error)) == (None, LookupError)
+
+
+@pytest.mark.parametrize(("stall_s", "status"), [(200, 200), (400, 503)])
+async def test_a_read_waits_for_minutes_if_the_store_has_its_own_connections(
+    service, stall_s, status, caplog
+):
+    backend = service.store._cache().backend
+    backend.abilities = dataclasses.replace(backend.abilities, may_share_pool=False)
+    request = held(service, slow_read)
+    service.database.delay_s = stall_s
+    assert ((await request).status, hints(caplog)) == (status, [])
+    service.database.delay_s = WRITE_S
+    await asyncio.sleep(200)
