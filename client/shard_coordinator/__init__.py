@@ -3,7 +3,7 @@
     Executor      runs the shards assigned to this process; its callbacks receive a `Shard`
     LoadRecorder  measures the CPU use of each shard
     run_command   runs a program for a shard, and ends it before the lease does
-    Router        looks up a shard's `Owner` in a local routing table
+    Router        takes a call or a batch to the shards' owners, by a local routing table
     Switchboard   handles a request locally or forwards it to the shard's owner
     Stored        loads, saves and drops state per key; `SqlStore` is one for a SQL table
     Operator      inspects and administers the cluster
@@ -51,6 +51,7 @@ if _typing.TYPE_CHECKING:
     from shard_coordinator.ownership.lease import LeaseState
     from shard_coordinator.ownership.load import LoadRecorder
     from shard_coordinator.ownership.shard import Shard
+    from shard_coordinator.routing.batches import BatchResult
     from shard_coordinator.routing.router import Router
     from shard_coordinator.routing.table import Owner
     from shard_coordinator.stored import SqlStore, Stored
@@ -61,6 +62,7 @@ __all__ = [
     "Access",
     "BadAnswer",
     "BadFile",
+    "BatchResult",
     "Conflict",
     "Contended",
     "Executor",
@@ -104,6 +106,7 @@ __all__ = [
 # for a few helpers. The names that are not listed here are in `errors`.
 _MODULES = {
     "Access": "network.connection",
+    "BatchResult": "routing.batches",
     "Executor": "executor.executor",
     "Health": "executor.health.report",
     "LeaseState": "ownership.lease",

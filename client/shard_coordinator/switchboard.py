@@ -1,28 +1,27 @@
 """Request dispatch for a process that is both an executor and a router."""
 
-import asyncio
-import math
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
+from contextlib import asynccontextmanager
 from dataclasses import replace
+from functools import partial
 from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator._support.waiters import wait_for_change
+from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.lifecycle import Phase
 from shard_coordinator.ownership.activity import Block
 from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.attempts import CALL_TIMEOUT_S, RETRY_S, Attempts
+from shard_coordinator.routing.batches import BATCH_SIZE, BatchCall, BatchResult
+from shard_coordinator.routing.receipts import Taken, wait_until_owned
 from shard_coordinator.routing.router import Router
 from shard_coordinator.routing.table import Owner
 
-CALL_TIMEOUT_S: Final = 10.0  # failover takes about one lease, 10 s by default
-# Backoff for what sends no notification, such as a regained lease or an owner that is back.
-_RETRY_S: Final = 0.01
-_RETRY_MAX_S: Final = 0.25
+REQUEST_TIMEOUT_S: Final = 10.0  # failover takes about one lease, 10 s by default
 
 
 class Switchboard:
@@ -48,6 +47,8 @@ class Switchboard:
         self._executor: Final = executor
         self._router: Final = router
         self._clock: Final = clock
+        routes = router._routes  # noqa: SLF001 - internal to the kit
+        self._routes: Final = replace(routes, local=_LocalExecutor(executor), clock=clock)
 
     def find(self, key: Key) -> Shard | Owner | None:
         """Return the handle of a locally owned shard, otherwise its remote owner or None."""
@@ -57,7 +58,7 @@ class Switchboard:
             return shard
         owner = self._router.owner(key)
         # If the table names this executor, the shard has not started yet or has already stopped.
-        return None if owner is None or _is_same(self._executor, owner) else owner
+        return None if owner is None or self._routes.is_local(owner) else owner
 
     async def owned(self, key: Key, *, timeout_s: float = 0.0) -> Shard:
         """Return a local shard's handle, waiting if the shard is moving to this executor.
@@ -66,13 +67,15 @@ class Switchboard:
         timeout, or immediately if the table routes the shard to another executor.
         """
         key = key_text(key)
-        deadline, delay_s = self._clock() + timeout_s, _RETRY_S
-        while (shard := self._executor.owned(key)) is None:
-            if self._clock() >= deadline or not self._is_arriving(key):
-                raise errors.Misdirected(f"shard {key!r} is not owned by {self._executor.name!r}")
-            wait_s = min(delay_s, max(0.0, deadline - self._clock()))
-            await wait_for_shard(self._executor, self._router, key, wait_s)
-            delay_s = min(delay_s * 2, _RETRY_MAX_S)
+        shard = self._executor.owned(key) or await wait_until_owned(
+            partial(self._executor.owned, key),
+            partial(self._is_arriving, key),
+            partial(self._routes.wait_for_change, [key]),
+            self._clock() + timeout_s,
+            self._clock,
+        )
+        if shard is None:
+            raise errors.Misdirected(f"shard {key!r} is not owned by {self._executor.name!r}")
         shard.touch()
         return shard
 
@@ -88,7 +91,7 @@ class Switchboard:
         here: Callable[[Shard], Awaitable[T]],
         there: Callable[[Owner], Awaitable[T]],
         *,
-        timeout_s: float = CALL_TIMEOUT_S,
+        timeout_s: float = REQUEST_TIMEOUT_S,
     ) -> T:
         """Return `await here(shard)` for a local shard, otherwise `await there(owner)`.
 
@@ -98,17 +101,27 @@ class Switchboard:
 
         `here` counts as running work. A long poll should return the shard, and wait afterwards.
         """
-        key = key_text(key)
-        attempts = Attempts(self._executor, self._router, key, timeout_s, self._clock)
-        while True:
-            target = self._executor.owned(key) or await attempts.next()
-            if isinstance(target, Shard):
-                with Block(target.activity, "a request"):
-                    return await here(target)
-            try:
-                return await there(target)
-            except errors.Misdirected as error:
-                attempts.reject(target, error)
+        return await Attempts(self._routes, key_text(key), timeout_s).run(here, there)
+
+    async def call_many[K: Key, V](
+        self,
+        items: Mapping[K, V],
+        here: Callable[[Shard, V], Awaitable[object]],
+        there: Callable[[str, dict[str, V]], Awaitable[Taken]],
+        *,
+        timeout_s: float = CALL_TIMEOUT_S,
+        batch_size: int = BATCH_SIZE,
+    ) -> BatchResult[K]:
+        """Like `Router.call_many` with `there`, but `Executor.receive` gives local keys to `here`.
+
+        The process that gets a batch from `there` passes it to its own `Executor.receive`.
+        """
+
+        def send(address: str | None, batch: dict[str, V]) -> Awaitable[Taken]:
+            return self._executor.receive(batch, here) if address is None else there(address, batch)
+
+        call = BatchCall(self._routes, items, send, timeout_s=timeout_s, batch_size=batch_size)
+        return await call.run()
 
     @asynccontextmanager
     async def serving(self, key: str, *, timeout_s: float = 0.0) -> AsyncIterator[Shard]:
@@ -122,19 +135,46 @@ class Switchboard:
         while shard.activity.requests():
             if shard.lease_left_s <= 0.0:
                 return False
-            await shard.activity.wait_until_unused(_RETRY_S)
+            await shard.activity.wait_until_unused(RETRY_S)
         return True
 
 
-def _has_left(executor: Executor) -> bool:
-    return executor._lifecycle.phase is Phase.LEFT  # noqa: SLF001 - internal to the kit
+class _LocalExecutor:
+    """The view of this process's executor that retries have."""
 
+    def __init__(self, executor: Executor) -> None:
+        self._executor: Final = executor
 
-def _is_same(executor: Executor, owner: Owner) -> bool:
-    """Whether the owner is this executor, and not a replacement that has its name."""
-    if owner.executor != executor.name:
-        return False
-    return not _has_left(executor) or owner.address == executor._profile.address  # noqa: SLF001
+    @property
+    def name(self) -> str:
+        return self._executor.name
+
+    @property
+    def starts(self) -> Waiters:
+        return self._executor._components.runner.starts  # noqa: SLF001 - internal to the kit
+
+    @property
+    def is_in_outage(self) -> bool:
+        return self._executor.lease_state is not LeaseState.CONNECTED and not self._has_left
+
+    @property
+    def _has_left(self) -> bool:
+        return self._executor._lifecycle.phase is Phase.LEFT  # noqa: SLF001
+
+    @property
+    def _address(self) -> str:
+        return self._executor._profile.address  # noqa: SLF001
+
+    def owned(self, key: str) -> Shard | None:
+        return self._executor.owned(key)
+
+    def is_same(self, owner: Owner) -> bool:
+        if owner.executor != self._executor.name:
+            return False
+        return not self._has_left or owner.address == self._address
+
+    def as_owner(self, shard: Shard) -> Owner:
+        return Owner(shard.key, self.name, shard.epoch, self._address)
 
 
 async def wait_for_shard(
@@ -145,108 +185,3 @@ async def wait_for_shard(
     if executor is not None:
         sources.append(executor._components.runner.starts)  # noqa: SLF001
     await wait_for_change(key, sources, timeout_s)
-
-
-class Attempts:
-    """Chooses the target of each attempt at one request, for both kinds of `Switchboard`."""
-
-    def __init__(
-        self,
-        executor: Executor,
-        router: Router,
-        key: str,
-        timeout_s: float,
-        clock: Callable[[], float],
-    ) -> None:
-        self._executor: Final = executor
-        self._router: Final = router
-        self._key: Final = key
-        self._timeout_s: Final = timeout_s
-        self._clock: Final = clock
-        self._deadline: Final = clock() + timeout_s
-        self._delay_s = _RETRY_S
-        self._expected_until = -math.inf  # a lookup named this executor, so it is not repeated
-        self._rejected_by: Final[list[Owner]] = []
-        self._rejection: errors.Misdirected | None = None
-
-    def reject(self, owner: Owner, error: errors.Misdirected) -> None:
-        """Record that the owner did not take the request."""
-        self._rejected_by.append(owner)
-        del self._rejected_by[:-3]  # enough to notice alternation between both ends of a handoff
-        self._rejection = error
-
-    async def next(self) -> Shard | Owner:
-        """Return the local shard or the executor to try. Raises `TimedOut` or a lookup's error."""
-        last = self._rejected_by[-1] if self._rejected_by else None
-        if last is not None:
-            self._check_deadline(last)
-            if last in self._rejected_by[:-1] and not self._has_moved(last):
-                await self._back_off()
-        while (shard := self._executor.owned(self._key)) is None:
-            owner = await self._target(self._key, last, self._deadline - self._clock())
-            if owner is not None:
-                return owner
-            self._check_deadline(None)
-            await self._back_off()
-            last = None  # an owner that waits for work serves again after a pause
-        return shard
-
-    def _has_moved(self, rejected_by: Owner) -> bool:
-        """Whether the change that a backoff waits for arrived during the last attempt."""
-        owner = self._router.owner(self._key)
-        return owner is not None and owner.epoch > rejected_by.epoch
-
-    async def _back_off(self) -> None:
-        """Wait for a change. The delay grows by the time waited, so it doubles if none comes."""
-        began_at = self._clock()
-        if self._executor.owned(self._key) is None:  # it may have started during a lookup
-            await wait_for_shard(self._executor, self._router, self._key, self._delay_s)
-        self._delay_s = min(self._delay_s + (self._clock() - began_at), _RETRY_MAX_S)
-
-    def _check_deadline(self, owner: Owner | None) -> None:
-        if self._clock() >= self._deadline:
-            cause = self._explain_timeout(owner, self._rejection)
-            raise errors.TimedOut(
-                f"shard {self._key!r} was not served within {self._timeout_s:g} s: {cause}"
-            ) from self._rejection
-
-    def _explain_timeout(self, owner: Owner | None, rejection: Exception | None) -> str:
-        if owner is None:
-            cause = f"it is assigned to this executor ({self._executor.name!r}) but is not running"
-        else:
-            cause = (
-                f"its owner {owner.executor!r} at {owner.address!r} is unreachable or rejected"
-                f" the request ({rejection})"
-            )
-        # Heartbeats notice a silent outage long before the router's long poll times out.
-        has_lease = self._executor.lease_state is LeaseState.CONNECTED
-        if self._router.is_stale or not (has_lease or _has_left(self._executor)):
-            return f"the coordinator is unreachable or returning errors, and {cause}"
-        return cause
-
-    async def _target(
-        self, key: str, rejected_by: Owner | None, remaining_s: float
-    ) -> Owner | None:
-        """Return the executor to forward to, or None if it is this one."""
-        known = self._router.owner(key)
-        is_moving = known is not None and known.moving_to is not None  # then `next` backs off
-        if rejected_by is not None and not is_moving:
-            # The wait is short, because the outdated table may be that of the rejecting executor.
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._delay_s):
-                    await self._router.misdirected(key, rejected_by.epoch)
-        if (owner := self._router.owner(key)) is None:
-            if self._clock() < self._expected_until:
-                return None
-            owner = await self._router.lookup(key, timeout_s=max(remaining_s, _RETRY_S))
-            if _is_same(self._executor, owner):
-                self._expected_until = self._clock() + _RETRY_MAX_S
-        if rejected_by is not None and owner.executor == rejected_by.executor and owner.moving_to:
-            owner = replace(
-                owner,
-                executor=owner.moving_to,
-                address=owner.moving_to_address,
-                moving_to=None,
-                moving_to_address="",
-            )
-        return None if _is_same(self._executor, owner) else owner

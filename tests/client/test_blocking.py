@@ -26,6 +26,10 @@ from tests.waiting import until
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
 
+def defaults(method):
+    return [(one.name, one.default) for one in inspect.signature(method).parameters.values()]
+
+
 def public_names(cls):
     return {name for name in vars(cls) if not name.startswith("_")}
 
@@ -47,8 +51,12 @@ async def test_a_blocking_class_has_the_arguments_and_members_of_the_async_one(
 async def test_blocking_methods_have_the_signatures_and_docstrings_of_the_async_ones(class_name):
     async_class = getattr(shard_coordinator, class_name)
     for name, async_method in inspect.getmembers(async_class, inspect.iscoroutinefunction):
-        if not name.startswith("_"):
-            blocking_method = getattr(getattr(blocking, class_name), name)
+        if name.startswith("_"):
+            continue
+        blocking_method = getattr(getattr(blocking, class_name), name)
+        if name in {"call", "call_many"}:  # their function is not async
+            assert defaults(blocking_method) == defaults(async_method)
+        else:
             assert inspect.signature(blocking_method) == inspect.signature(async_method)
             assert blocking_method.__doc__ == async_method.__doc__
 

@@ -1,4 +1,4 @@
-"""Slows down a caller that is rejected again and again while a shard moves.
+"""Decides which calls of `misdirected` wait, so that a caller's loop is neither busy nor slow.
 
 A caller may try a handoff's target, so it must learn of that target at once. But a caller that only
 ever tries the owner would then retry without a pause until the handoff ends. Counting rejections by
@@ -6,6 +6,7 @@ key would not tell the two apart, because a busy key has many first rejections. 
 by *caller*: a task, or a thread of the blocking kit.
 """
 
+import math
 from typing import Final, NamedTuple
 from weakref import WeakKeyDictionary
 
@@ -33,3 +34,26 @@ class Rejections:
             retry = _Retry(last.route, max(now, due_at), min(2 * last.gap_s, GAP_MAX_S))
         self._retries[caller] = retry
         return retry.at - now
+
+
+class RecentRefresh:
+    """Lets one refresh answer each key of a rejected batch, which its caller reports in turn.
+
+    A key is answered only once. Its next rejection waits, or the caller's loop would spin.
+    """
+
+    def __init__(self, lasts_s: float) -> None:
+        self._lasts_s: Final = lasts_s
+        self._ends_at = -math.inf
+        self._answered: set[str] = set()
+
+    def record(self, key: str, now: float) -> None:
+        """Note that a caller has waited for a refresh, which has answered its key."""
+        self._ends_at, self._answered = now + self._lasts_s, {key}
+
+    def answers(self, key: str, now: float) -> bool:
+        """Whether the key needs no refresh of its own."""
+        if now >= self._ends_at or key in self._answered:
+            return False
+        self._answered.add(key)
+        return True

@@ -18,7 +18,7 @@ from shard_coordinator._support.forks import new_rng
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import is_cancelling, shielded
 from shard_coordinator._support.waiters import Waiters, wait_for_change
-from shard_coordinator.network import calls
+from shard_coordinator.network import calls, proxies
 from shard_coordinator.network.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.network.retry import (
     CAP_S,
@@ -30,8 +30,17 @@ from shard_coordinator.network.retry import (
     spread_s,
 )
 from shard_coordinator.network.transport import Response, Transport
+from shard_coordinator.routing.attempts import (
+    CALL_TIMEOUT_S,
+    Attempts,
+    LookupResults,
+    Routes,
+    has_new_target,
+)
+from shard_coordinator.routing.batches import BATCH_SIZE, BatchCall, BatchResult
 from shard_coordinator.routing.lookups import LookupBatcher
-from shard_coordinator.routing.rejections import Rejections
+from shard_coordinator.routing.receipts import Taken
+from shard_coordinator.routing.rejections import RecentRefresh, Rejections
 from shard_coordinator.routing.table import Owner, RoutingTable
 from shard_coordinator.routing.table_file import read_table, write_table
 from shard_coordinator.wire.protocol import Cursor, OwnerAnswer, RoutedExecutor, RoutingAnswer
@@ -46,6 +55,7 @@ _REFRESH_TIMEOUT_S: Final = 2.0
 _TIMEOUT_PER_SHARD_S: Final = 20e-6  # added to the latter, because it may get a snapshot too
 _EXTRA_TIMEOUT_MAX_S: Final = 25.0  # enough for a million shards over a slow link
 LOOKUP_TIMEOUT_S: Final = 10.0
+_SINGLE_LOOKUP_S: Final = 1.0  # for a key of a batch, whose other keys wait meanwhile
 _WAITING: Final = frozenset({"shard_unassigned", "quota_exceeded"})
 # The shortest time between refreshes. A burst of misdirected requests usually has one cause, so one
 # refresh serves them all.
@@ -108,6 +118,7 @@ class Router:
         self._move_awaited: Final = asyncio.Event()  # lets one poll skip the rate limit
         self._task: asyncio.Task[None] | None = None
         self._rejections: Final = Rejections()
+        self._recent_refresh: Final = RecentRefresh(REFRESH_EVERY_S)
         self._catching_up: Final = asyncio.Lock()
         """Held for a request while the table is stale, because each could return all of it."""
         self._requested_at: float | None = None
@@ -123,6 +134,14 @@ class Router:
         self._refreshed_at: float | None = None
         self._wants_snapshot = False
         self._wants_other_node = False
+        self._routes: Final = Routes(
+            router=self,
+            table=self._table,
+            changes=self._changes,
+            refresh=self._wait_for_new_target,
+            look_up_many=self._look_up_many,
+            clock=clock,
+        )
 
     async def __aenter__(self) -> Self:
         if self._file is not None:
@@ -202,6 +221,41 @@ class Router:
             cause = self._last_error or "the coordinator did not respond"
             raise errors.TimedOut(f"no routing table within {timeout_s} s: {cause}") from None
 
+    async def call[T](
+        self, key: Key, send: Callable[[Owner], Awaitable[T]], *, timeout_s: float = CALL_TIMEOUT_S
+    ) -> T:
+        """Return `await send(owner)`. In an open namespace, an unknown shard is created.
+
+        If `send` raises `Misdirected`, it is repeated with the next owner until `timeout_s` passes,
+        and then `TimedOut` is raised. Its other errors propagate, as do those of `lookup`.
+        """
+        return await Attempts(self._routes, key_text(key), timeout_s).run(None, send)
+
+    async def call_many[K: Key, V](
+        self,
+        items: Mapping[K, V],
+        send: Callable[[str, dict[str, V]], Awaitable[Taken]],
+        *,
+        timeout_s: float = CALL_TIMEOUT_S,
+        batch_size: int = BATCH_SIZE,
+    ) -> BatchResult[K]:
+        """Deliver each key's items to its owner, and return the outcome of each key.
+
+        Keys are grouped by owner, and all owners get their batches at once, up to four each. In an
+        open namespace, unknown shards are created.
+
+        Args:
+            items: What to deliver, by key.
+            send: `send(address, batch)` returns the keys that the owner took, as from
+                `Executor.receive`. The others are sent again, and so is the whole batch if it
+                raises `Misdirected`. After any other error, the batch is `unknown`.
+            timeout_s: No `send` begins after this time, and one that takes this long is given up.
+            batch_size: The most keys in a batch.
+
+        """
+        call = BatchCall(self._routes, items, send, timeout_s=timeout_s, batch_size=batch_size)
+        return await call.run()
+
     async def lookup(self, key: Key, *, timeout_s: float = LOOKUP_TIMEOUT_S) -> Owner:
         """Request the owner from the coordinator, creating the shard in an open namespace.
 
@@ -221,6 +275,9 @@ class Router:
                 f"shard {key!r} has no owner in the routing table,"
                 f" and the lookup found none within {timeout_s:g} s"
             ) from error
+        return self._record_lookup(response)
+
+    def _record_lookup(self, response: OwnerAnswer) -> Owner:
         owner = Owner(
             key=response.key,
             executor=response.executor,
@@ -234,8 +291,37 @@ class Router:
         # Nodes can delay the update that has a new shard, and its requests must not wait for that.
         with contextlib.suppress(ValueError):  # a response without a cursor
             if self._table.add_looked_up(owner, Cursor.parse(response.cursor)):
-                self._changes.wake(key)
+                self._changes.wake(owner.key)
         return owner
+
+    async def _look_up_many(self, keys: list[str], timeout_s: float) -> LookupResults:
+        failure: errors.ShardCoordinatorError = errors.Unassigned("the shard has no owner")
+        try:
+            answers = await self._lookups.look_up_many(keys, timeout_s)
+        except errors.ShardCoordinatorError as error:
+            if proxies.was_not_forwarded(error):  # a proxy may allow only single lookups
+                return await self._look_up_singly(keys, min(timeout_s, _SINGLE_LOOKUP_S))
+            answers, failure = {}, error
+        results: LookupResults = {}
+        for key in keys:
+            answer = answers.get(key)
+            if isinstance(answer, OwnerAnswer):
+                results[key] = self._record_lookup(answer)
+            elif answer is None and (cause := self._table.park_cause(key)) is not None:
+                detail = f"shard {key!r} is parked"
+                results[key] = errors.ShardParked(detail, reason="shard_parked", cause=cause)
+            else:
+                results[key] = answer or failure
+        return results
+
+    async def _look_up_singly(self, keys: list[str], timeout_s: float) -> LookupResults:
+        async def look_up(key: str) -> Owner | errors.ShardCoordinatorError:
+            try:
+                return await self.lookup(key, timeout_s=timeout_s)
+            except errors.ShardCoordinatorError as error:
+                return error
+
+        return dict(zip(keys, await asyncio.gather(*map(look_up, keys)), strict=True))
 
     async def _request_owner(self, key: str, deadline: float) -> OwnerAnswer:
         call = calls.owner(self._namespace, key)
@@ -264,7 +350,8 @@ class Router:
 
         Returns immediately if the table has a higher epoch, or a `moving_to` executor to try.
         Otherwise waits for such an update or for a refresh to finish. Concurrent callers share one
-        refresh, and there is at most one per `REFRESH_EVERY_S`.
+        refresh, and there is at most one per `REFRESH_EVERY_S`. For that long, a finished refresh
+        also answers each other key once.
 
         If one task or thread keeps reporting the same epoch of a moving shard, its further calls
         wait up to 50 ms for the move to end.
@@ -277,15 +364,19 @@ class Router:
             if delay_s := self._rejections.delay_s(caller, owner.key, epoch, self._clock()):
                 await wait_for_change(owner.key, [self._changes], delay_s)
             return self._table.owner(key)
+        key = key_text(key)
+        if has_new_target(owner, epoch) or self._recent_refresh.answers(key, self._clock()):
+            return owner
         with contextlib.suppress(TimeoutError):  # the refresh's own timeout grows in an outage
             async with asyncio.timeout(REFRESH_EVERY_S + self._refresh_timeout_s):
                 await self._wait_for_new_target(key, epoch)
+        self._recent_refresh.record(key, self._clock())
         return self._table.owner(key)
 
-    async def _wait_for_new_target(self, key: Key, epoch: int) -> None:
-        while not _has_new_target(self._table.owner(key), epoch):
+    async def _wait_for_new_target(self, key: str, epoch: int) -> None:
+        while not has_new_target(self._table.owner(key), epoch):
             self._wants_other_node = True  # the current node may be the one that is behind
-            self._expect(key_text(key))
+            self._expect(key)
             refresh, applied = self._start_refresh(), asyncio.ensure_future(self._applied.wait())
             try:
                 await asyncio.wait({refresh, applied}, return_when=asyncio.FIRST_COMPLETED)
@@ -477,8 +568,3 @@ class Router:
         except OSError as error:
             # Routing does not need the file. The next change retries the write.
             _log.warning("table_file_not_written path=%s error=%s", path, error)
-
-
-def _has_new_target(owner: Owner | None, rejected_epoch: int) -> bool:
-    """Whether the entry offers a new target after a rejection at `rejected_epoch`."""
-    return owner is not None and (owner.epoch > rejected_epoch or owner.moving_to is not None)

@@ -11,6 +11,7 @@ from shard_coordinator.network.transport import TransportFailed
 from shard_coordinator.ownership.activity import ShardTaskScope
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.shard import HandleState, Shard
+from shard_coordinator.routing.attempts import LookupResults
 from shard_coordinator.routing.router import LOOKUP_TIMEOUT_S, Router
 from shard_coordinator.routing.table import Owner
 from shard_coordinator.wire.protocol import RoutedExecutor, RoutingAnswer
@@ -68,6 +69,12 @@ class FrozenRouter(Router):
         """Return the current owner without waiting."""
         del epoch
         return self.owner(key)
+
+    async def _wait_for_new_target(self, key: str, epoch: int) -> None:
+        """There is nothing to refresh."""
+
+    async def _look_up_many(self, keys: list[str], timeout_s: float) -> LookupResults:
+        return await self._look_up_singly(keys, timeout_s)
 
     @property
     def is_stale(self) -> bool:

@@ -22,9 +22,13 @@ import sys
 import types
 from pathlib import Path
 
+import aiohttp
 import pytest
+from aiohttp import web
+from aiohttp.test_utils import TestServer
 
 import shard_coordinator
+from coordinator.demo.ports import free_ports
 from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router, Stored
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
@@ -62,6 +66,7 @@ def test_every_code_block_is_tested():
         "cursor",
         "executor",
         "router",
+        "batch",
         "ending",
         "backlog",
         "test",
@@ -267,6 +272,34 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
         await moving
         await submit(router, "acme", message=3)
         assert calls[-1] == "b:80"
+
+
+@pytest.mark.asyncio(loop_scope="session")
+async def test_the_batch_example_delivers_over_http_once_its_server_listens(cluster, namespace):
+    saved, (port,) = {}, free_ports(1)
+
+    async def save_events(shard, events):
+        saved[shard.key] = events
+
+    options = {"address": f"127.0.0.1:{port}", "on_start": noop, "on_stop": noop}
+    async with (
+        Executor(cluster.endpoints, namespace=namespace, name="a", **options) as executor,
+        Router(cluster.endpoints, namespace=namespace) as router,
+        aiohttp.ClientSession() as http,
+    ):
+        page = run_block(
+            "batch", executor=executor, router=router, http=http, save_events=save_events
+        )
+        with pytest.raises(Misdirected):
+            await page["post"](options["address"], {})
+        events = {"lamp": ["on"], "door": ["open", "shut"]}
+        publishing = asyncio.create_task(page["publish"](events))
+        await router.lookup("lamp")
+        app = web.Application()
+        app.router.add_post("/events", page["on_events"])
+        async with TestServer(app, port=port):
+            assert not await publishing
+    assert saved == events
 
 
 async def test_a_room_ends_with_its_last_message():

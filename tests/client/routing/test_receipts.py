@@ -1,0 +1,86 @@
+"""`Executor.receive` handles a batch's keys, and returns those that it took.
+
+`LocalCluster` is an in-process coordinator on virtual time. The fleet's executors are "a" and "b".
+"""
+
+import asyncio
+
+import pytest
+
+from shard_coordinator import Misdirected
+from shard_coordinator.routing.receipts import ARRIVAL_S
+from shard_coordinator.testing import LocalCluster
+from tests.client.batch_fleet import batch_fleet
+
+
+@pytest.fixture
+async def cluster():
+    async with LocalCluster() as cluster:
+        yield cluster
+
+
+@pytest.fixture
+async def fleet(cluster):
+    async with batch_fleet(cluster, "a", "b") as fleet:
+        await cluster.place({"here": "a", "there": "b"})
+        yield fleet
+
+
+def receive(fleet, *keys, **options):
+    batch = dict.fromkeys(keys)
+    return asyncio.create_task(fleet.executors["a"].receive(batch, fleet.handler("a"), **options))
+
+
+async def test_a_running_shard_does_not_wait_for_one_that_is_arriving(cluster, fleet):
+    fleet.start_s["there"] = ARRIVAL_S / 2
+    began_at, receiving = cluster.now(), receive(fleet, "there", "here")
+    await cluster.move("there", "a")
+    assert list(fleet.handled) == ["here"]
+    assert await receiving == ["here", "there"]
+    assert cluster.now() - began_at == pytest.approx(ARRIVAL_S / 2, abs=0.1)
+
+
+@pytest.mark.parametrize(("options", "wait_s"), [({}, ARRIVAL_S), ({"timeout_s": 0}, 0.001)])
+async def test_the_wait_for_other_shards_is_brief(cluster, fleet, options, wait_s):
+    began_at = cluster.now()
+    assert await receive(fleet, "there", "", "here", "unknown", **options) == ["here"]
+    assert cluster.now() - began_at == pytest.approx(wait_s, abs=0.001)
+
+
+async def test_a_stopping_shard_is_rejected_at_once(cluster, fleet):
+    fleet.stop_s["here"] = 3
+    await cluster.operator().move_shard(cluster.namespace, "here", "b", reason="test")
+    await cluster.advance(1)
+    began_at = cluster.now()
+    assert (await receive(fleet, "here"), cluster.now()) == ([], began_at)
+
+
+async def test_a_move_waits_for_a_handler(cluster, fleet):
+    async def handle(shard, _items):
+        await asyncio.sleep(2)
+        shard.require_owned()
+
+    receiving = asyncio.create_task(fleet.executors["a"].receive({"here": 1}, handle))
+    await cluster.move("here", "b")
+    assert receiving.done()
+    assert receiving.result() == ["here"]
+
+
+@pytest.mark.parametrize(
+    ("error", "receipt"),
+    [
+        (Misdirected("here"), []),
+        (KeyError("name"), [{"key": "here", "error": "KeyError('name')"}]),
+        (asyncio.CancelledError(), [{"key": "here", "error": "CancelledError()"}]),
+    ],
+    ids=["rejection", "error", "cancellation"],
+)
+async def test_only_a_rejection_is_left_out_of_the_receipt(fleet, error, receipt, caplog):
+    fleet.errors["here"] = error
+    assert await receive(fleet, "here") == receipt
+    assert ("batch_handler_failed shard='here'" in caplog.text) == bool(receipt)
+
+
+async def test_a_batch_that_is_no_mapping_raises(fleet):
+    with pytest.raises(TypeError, match="must map each key to its items, got list"):
+        await fleet.executors["a"].receive(["here"], fleet.handler("a"))
