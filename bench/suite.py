@@ -92,6 +92,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "heartbeats": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "writes": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),
+    "batches": Arguments(full="", quick="--rounds 1 --keys 100 1000"),
     "fanout": Arguments(full="", quick="--rounds 1 --routers 50 --executors 50"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),
     "leader-busy": Arguments(full="busy", quick="busy --quick"),
