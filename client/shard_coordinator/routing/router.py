@@ -183,6 +183,14 @@ class Router:
         """Whether the shard is parked, by an operator or until an automatic retry."""
         return self._table.is_parked(key)
 
+    def park_cause(self, key: Key) -> str | None:
+        """Return who has parked the shard, or None if it is not parked.
+
+        The cause is "operator", or "automatic" if the shard keeps failing and will be tried again.
+        It is "" if the node is too old to say.
+        """
+        return self._table.park_cause(key)
+
     def __len__(self) -> int:
         return len(self._table)
 

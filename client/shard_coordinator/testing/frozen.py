@@ -32,7 +32,7 @@ class FrozenRouter(Router):
         super().__init__(["http://frozen.test"], namespace=namespace, transport=_NullTransport())
         self._addresses: Final = dict(addresses or {})
         self._placement: Final[dict[str, tuple[str, int]]] = {}
-        self._parked: Final[set[str]] = set()
+        self._parked: Final[dict[str, str]] = {}
         self._revision = 0
         for key, executor in placement.items():
             self._placement[key_text(key)] = (executor, len(self._placement) + 1)
@@ -41,16 +41,16 @@ class FrozenRouter(Router):
     def move(self, key: Key, to: str) -> Owner:
         """Assign the shard to another executor, with a higher epoch."""
         key = key_text(key)
-        self._parked.discard(key)
+        self._parked.pop(key, None)
         self._placement[key] = (to, self._revision + len(self._placement) + 1)
         self._publish()
         return self._require_owner(key)
 
-    def park(self, key: Key) -> None:
-        """Park the shard."""
+    def park(self, key: Key, *, cause: str = "operator") -> None:
+        """Park the shard. The other `cause` is "automatic"."""
         key = key_text(key)
         self._placement.pop(key, None)
-        self._parked.add(key)
+        self._parked[key] = cause
         self._publish()
 
     def drop(self, key: Key) -> None:
@@ -93,8 +93,9 @@ class FrozenRouter(Router):
         """Do nothing: there are no connections to close."""
 
     def _require_owner(self, key: str) -> Owner:
-        if self.is_parked(key):
-            raise errors.ShardParked(f"{key!r} is parked", reason="shard_parked", status=409)
+        if (cause := self.park_cause(key)) is not None:
+            detail = f"{key!r} is parked"
+            raise errors.ShardParked(detail, cause=cause, reason="shard_parked", status=409)
         if (owner := self.owner(key)) is None:
             raise errors.Unassigned(f"{key!r} has no owner", reason="shard_unassigned", status=503)
         return owner
@@ -112,6 +113,7 @@ class FrozenRouter(Router):
                 },
                 owners=dict(self._placement),
                 parked=sorted(self._parked),
+                park_causes=dict(self._parked),
             )
         )
         self._is_ready.set()
