@@ -4,7 +4,9 @@ A proxy can respond with any status: Traefik with 404 while it has no route, and
 200. Such a response says nothing about the cluster, so clients treat it like a 503.
 
 A proxy may also replace a node's 404 with an error page. Code for which that 404 is an ordinary
-result therefore checks with another request, to which a node responds with success.
+result therefore checks with another request, to which a node responds with success. A restore looks
+for its namespace in the list of all namespaces, for example. A page that keeps the node's
+`X-Cluster-Id` header, which nginx drops, still raises `NotFound`.
 
 A header alone cannot identify a node. A node names no cluster while it has no state or when it
 rejects a token, and some proxies remove unknown headers. Without the header, the body decides.

@@ -1,7 +1,8 @@
 """Connects the fast path to aiohttp. No other module uses aiohttp's private names.
 
 Patch releases of aiohttp rename these names, so the listener calls `check_internals` at start and
-uses a plain `HttpConnection` if the check fails.
+uses a plain `HttpConnection` if the check fails. The node then works, but requests cost more CPU.
+It logs `aiohttp_unsupported`, and `shardctl cluster status -o wide` shows `has_fast_path` as false.
 """
 
 import logging

@@ -63,7 +63,11 @@ async def transfer_leader(session: Session, to: str | None) -> None:
 @click.argument("epoch", type=click.IntRange(min=0))
 @click.option("--reason", default="", help="Reason to record in the event log.")
 async def raise_epoch_floor(session: Session, epoch: int, reason: str) -> None:
-    """Raise all epochs above EPOCH, the highest that any fenced store has seen."""
+    """Raise all epochs above EPOCH, the highest that any fenced store has seen.
+
+    Running shards get higher epochs without stopping, except under `shardctl run`. It is safe to
+    repeat. An epoch that is more than a day ahead of the leader's clock is refused.
+    """
     await session.change(
         calls.raise_epoch_floor(epoch, reason),
         "next_epoch",
@@ -85,7 +89,11 @@ async def add_member(session: Session, node: str, api: str, raft: str) -> None:
 @command(cluster, "remove-member", is_change=True)
 @click.argument("node")
 async def remove_member(session: Session, node: str) -> None:
-    """Remove a node, which then exits."""
+    """Remove a node, which then exits.
+
+    The node may be down, as long as a majority of the remaining ones is up. It refuses to start
+    again with its old journal.
+    """
     message = f"removed {node}; disable its service, and delete it from node.peers on every node"
     await session.change(calls.remove_member(node), "leader", message)
 
