@@ -3,6 +3,11 @@
 A key is always in one place: in the queue of lookups, in the queue of an owner, in a request, in a
 wait before its retry, or in the result. Each queue has its own limit of requests. With a common
 limit, the requests to a dead owner would soon hold every slot.
+
+A key that was looked up or rejected probably has a shard that is still starting. An executor starts
+only a few shards at a time, and would reject most of a full batch of them. So those keys go in
+small batches. A longer wait in the receiver would run into the sender's timeouts, and an unknown
+outcome is worse than a rejection.
 """
 
 import asyncio
@@ -31,6 +36,7 @@ _log: Final = logging.getLogger("shard_coordinator.router")
 
 BATCH_SIZE: Final = 500
 REQUESTS_MAX: Final = 4  # to one owner, or to the coordinator
+STARTING_BATCH_SIZE: Final = 32  # with the defaults, a receiver then keeps up with 0.1 s a start
 _SLICE_KEYS: Final = 10_000  # a few milliseconds of the event loop
 _NOT_TAKEN: Final = "it did not take this key of the batch"
 
@@ -59,24 +65,22 @@ class _Queue[V]:
     def __init__(
         self,
         tasks: asyncio.TaskGroup,
-        batch_size: int,
         request: Callable[[dict[str, V]], Awaitable[None]],
     ) -> None:
         self._tasks: Final = tasks
-        self._batch_size: Final = batch_size
         self._request: Final = request
         self._batches: Final[deque[dict[str, V]]] = deque()
         self._senders = 0
 
-    def add(self, items: dict[str, V]) -> None:
-        """Queue the items. The queue may keep and change the dictionary."""
-        batches, size = self._batches, self._batch_size
+    def add(self, items: dict[str, V], size: int) -> None:
+        """Queue the items in batches of that size. The queue may keep and change the dictionary."""
+        batches = self._batches
         if not batches and len(items) <= size:
             batches.append(items)
         else:
             rest = iter(items.items())
             if batches:
-                batches[-1].update(islice(rest, size - len(batches[-1])))
+                batches[-1].update(islice(rest, max(0, size - len(batches[-1]))))
             while batch := dict(islice(rest, size)):
                 batches.append(batch)
         for _ in range(min(len(batches), REQUESTS_MAX - self._senders)):
@@ -116,7 +120,7 @@ class BatchCall[K: Key, V]:
         self._deadline: Final = routes.clock() + timeout_s
         self._batch_size: Final = batch_size
         self._tasks: Final = asyncio.TaskGroup()
-        self._lookups: Final = _Queue(self._tasks, KEYS_MAX, self._look_up)
+        self._lookups: Final = _Queue(self._tasks, self._look_up)
         self._queues: Final[dict[str | None, _Queue[V]]] = {}
         self._result: Final[BatchResult[Any]] = BatchResult()
         self._given_keys: Final[dict[str, K]] = {}  # by their text, if that is not the key itself
@@ -177,7 +181,7 @@ class BatchCall[K: Key, V]:
         if self._routes.local is None:
             by_address, items = self._routes.table.group_by_address(items)
             for address, group in by_address.items():
-                self._queue(address).add(group)
+                self._queue(address).add(group, self._batch_size)
         for key in [key for key in items if not is_valid_key(key)]:
             del items[key]
             self._result.invalid[key] = errors.Invalid(
@@ -185,9 +189,15 @@ class BatchCall[K: Key, V]:
                 " without control characters"
             )
         if items:
-            self._route(items)
+            self._route(items, is_first=True)
 
-    def _route(self, items: dict[str, V], found: Mapping[str, Owner] | None = None) -> None:
+    def _route(
+        self,
+        items: dict[str, V],
+        found: Mapping[str, Owner] | None = None,
+        *,
+        is_first: bool = False,
+    ) -> None:
         """Queue each key for its target, or else for a lookup. `found` is a lookup's result."""
         by_address: dict[str | None, dict[str, V]] = {}
         ownerless = {}
@@ -197,11 +207,13 @@ class BatchCall[K: Key, V]:
                 ownerless[key] = value
             else:
                 self._targets[key] = target
+                self._lookup_errors.pop(key, None)
                 by_address.setdefault(self._address(target), {})[key] = value
+        size = self._batch_size if is_first else min(self._batch_size, STARTING_BATCH_SIZE)
         for address, group in by_address.items():
-            self._queue(address).add(group)
+            self._queue(address).add(group, size)
         if ownerless:
-            self._lookups.add(ownerless)
+            self._lookups.add(ownerless, KEYS_MAX)
 
     def _target(self, key: str, found: Owner | None = None) -> Owner | None:
         routes = self._routes
@@ -217,7 +229,7 @@ class BatchCall[K: Key, V]:
     def _queue(self, address: str | None) -> _Queue[V]:
         if address not in self._queues:
             request = partial(self._deliver, address)
-            self._queues[address] = _Queue(self._tasks, self._batch_size, request)
+            self._queues[address] = _Queue(self._tasks, request)
         return self._queues[address]
 
     def _has_timed_out(self, batch: dict[str, V]) -> bool:
@@ -250,7 +262,6 @@ class BatchCall[K: Key, V]:
         for key, result in results.items():
             if isinstance(result, Owner):
                 found[key] = result
-                self._lookup_errors.pop(key, None)
             elif isinstance(result, errors.ShardParked):
                 self._result.parked[key] = result
             elif (wait_s := self._lookup_wait_s(result)) is None:

@@ -89,6 +89,19 @@ async def test_new_keys_are_created_in_bulk_and_not_rejected(cluster, fleet, rou
     assert (lookups.counts, fleet.rejected) == ({"owners": 3}, 0)
 
 
+@pytest.mark.long
+async def test_new_keys_arrive_no_faster_than_their_owner_starts_them():
+    async with (
+        LocalCluster() as cluster,
+        batch_fleet(cluster, "a") as fleet,
+        cluster.router() as router,
+    ):
+        items = numbered(500)
+        fleet.start_s.update(dict.fromkeys(items, 0.1))
+        assert (await router.call_many(items, fleet.send)).delivered == items.keys()
+        assert fleet.rejected == 0
+
+
 async def test_known_keys_take_one_batch_for_each_owner_at_once(cluster, fleet, router, lookups):
     await cluster.place({"x": "a", "y": "b", "z": "a"})
     await cluster.advance(2)

@@ -102,6 +102,22 @@ async def use_router() -> None:
         assert_type(shard_for("customer-7", 64), str)
 
 
+async def use_batches(executor: Executor, router: Router) -> None:
+    async def add(shard: Shard, events: list[str]) -> None:
+        shard.add_load(len(events))
+
+    async def post(_address: str, batch: dict[str, list[str]]) -> list[str | dict[str, str]]:
+        return await executor.receive(batch, add)
+
+    async def ask(owner: Owner) -> int:
+        return owner.epoch
+
+    assert_type(await router.call("orders", ask), int)
+    assert_type((await router.call_many({7: ["on"]}, post)).delivered, set[int])
+    result = await Switchboard(executor, router).call_many({"lamp": ["on"]}, add, post)
+    assert_type(result.unknown, dict[str, Exception])
+
+
 async def use_switchboard(executor: Executor, router: Router) -> int:
     async def here(shard: Shard) -> int:
         return shard.epoch
