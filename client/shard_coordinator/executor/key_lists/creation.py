@@ -47,7 +47,7 @@ async def create_shards(
         await asyncio.gather(*(_send_batches(router, remaining) for _ in range(_REQUESTS_MAX)))
 
     failures: dict[str, Exception] = {}
-    # The response to a batch has no errors, so one key is asked for the cause.
+    # One key is asked for the cause, because a node waits longer for the owner of a single key.
     if remaining.unowned and (cause := await _look_up(router, remaining.unowned[-1])):
         failures |= dict.fromkeys(filter(is_wanted, remaining.unowned), cause)
 
