@@ -61,6 +61,33 @@ async def test_blocking_methods_have_the_signatures_and_docstrings_of_the_async_
             assert blocking_method.__doc__ == async_method.__doc__
 
 
+async def test_a_task_and_a_request_share_a_state_that_is_saved_last(cluster, namespace):
+    saved, has_begun = [], threading.Event()
+
+    def load(_shard):
+        items = []
+        yield items
+        saved.extend(items)
+
+    def work():
+        executor = blocking.Executor(cluster.endpoints, namespace=namespace, keys=["a"], state=load)
+
+        @executor.task
+        def run(shard, state):
+            has_begun.set()
+            shard.wait_for_stop()
+            state.append("task")
+
+        with executor:
+            while not (has_begun.is_set() and (shard := executor.owned("a"))):
+                assert not executor.wait(0.01)
+            with shard.in_use():
+                executor.state(shard).append("request")
+
+    await asyncio.to_thread(work)
+    assert saved == ["request", "task"]
+
+
 async def test_a_thread_runs_an_executor_and_routes_to_it(cluster, namespace):
     started, stopped, threads = [], [], set()
 

@@ -72,8 +72,8 @@ class Stored[T]:
         carts = Stored(load_cart, save_cart)
         app.add_middleware(ShardMiddleware, namespace="carts", key="/carts/{id}", state=carts)
 
-    An executor without the middleware calls `open` and `use`. Coroutine functions run on the event
-    loop, and plain ones in threads. `pickle` detects changes and copies values.
+    An `Executor` takes it as `state` too, or calls `open` and `use`. Coroutine functions run on the
+    event loop, and plain ones in threads. `pickle` detects changes and copies values.
 
     Args:
         load: `load(shard, key)` returns the value.
@@ -140,6 +140,7 @@ class Stored[T]:
         self._limits = Limits(**limits)
         self._create_backend = create_backend
         self._caches: dict[asyncio.AbstractEventLoop, Cache] = {}  # while they are needed
+        self._held: dict[Shard, StoredValue[T]] = {}
 
     def open(
         self, shard: Shard, *, ends_when_idle: bool = False, shard_count: int | None = None
@@ -294,6 +295,33 @@ class Stored[T]:
             self._table_user.claim(shard, key)
         cache = self._open_cache(shard)
         return StoredValue(cache, shard, key, allow_unreadable=allow_unreadable, use=use)
+
+    def held(self, shard: Shard) -> StoredValue[T]:
+        """Return the `StoredValue` of a shard whose executor has this store as its `state`.
+
+        It is for threads, which cannot call `use`. Change it inside `shard.in_use()`. Raises
+        `Misdirected` if the state is not loaded, as after a move.
+        """
+        if (stored := self._held.get(shard)) is None:
+            raise Misdirected(f"this store is not the loaded `state` of {shard!r}")
+        return stored
+
+    @contextlib.asynccontextmanager
+    async def _hold(self, shard: Shard) -> AsyncIterator[StoredValue[T]]:
+        """Open the shard, and keep its own key loaded, as an executor's `state`."""
+        use: KeyUse[Entry] = KeyUse()
+        async with self.open(shard):
+            try:
+                async with self.borrow(shard, shard.key, use=use) as self._held[shard]:
+                    yield self._held[shard]
+            except Misdirected:
+                if not (use.is_interrupted and use.entry.is_deleted):  # a deletion loses nothing
+                    raise
+            finally:
+                self._held.pop(shard, None)
+
+    def _use_for_job(self, shard: Shard) -> contextlib.AbstractAsyncContextManager[StoredValue[T]]:
+        return use_for_job(self, shard)
 
     def memory(self) -> tuple[int, float]:
         """Return this event loop's number of keys, and the age of its oldest unsaved change."""

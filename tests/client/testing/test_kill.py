@@ -82,7 +82,7 @@ async def test_a_shared_store_loses_the_unsaved_change_and_serves_a_namesake():
     async def save(_shard, key, value):
         rows[key] = value
 
-    store = Stored(load, save)
+    store = Stored(load, save, fenced=True)  # which would save after the lease too
 
     async def work(shard):
         async with store.open(shard), store.use(shard) as stored:

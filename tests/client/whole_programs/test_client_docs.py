@@ -39,6 +39,7 @@ GUIDES = (
     "workers/client.md",
     "workers/tasks.md",
     "workers/serving.md",
+    "workers/state.md",
     "workers/load.md",
     "workers/testing.md",
     "adoption.md",
@@ -64,6 +65,8 @@ def test_every_code_block_is_tested():
         "loading",
         "thread",
         "cursor",
+        "outbox",
+        "wake",
         "executor",
         "router",
         "batch",
@@ -197,6 +200,28 @@ async def test_the_backlog_example_gets_relief_for_a_full_pool():
         assert busy & b.running().keys()
 
 
+@pytest.mark.parametrize("block", ["outbox", "wake"])
+async def test_the_state_examples_send_what_they_accept_and_then_end(block, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    sent = []
+
+    async def send(device, message):
+        await asyncio.sleep(1)
+        sent.append((device, message))
+
+    async with LocalCluster(namespace="devices") as cluster, cluster.router() as router:
+        names = run_block("outbox", endpoints=cluster.endpoints, address="a:80", send=send)
+        if block == "wake":
+            names = run_block("wake", **names)
+        async with names["executor"] as executor:
+            await router.lookup("lamp")
+            await cluster.until(lambda: executor.owned("lamp"))
+            for message in ("on", "off"):
+                await names["accept"]("lamp", message)
+            await cluster.until(lambda: not cluster.owners(), within_s=70)
+    assert sent == [("lamp", "on"), ("lamp", "off")]
+
+
 async def test_the_cursor_example_continues_on_the_next_executor():
     saved, done = {}, []
 
@@ -214,17 +239,17 @@ async def test_the_cursor_example_continues_on_the_next_executor():
         for job_id in range(after + 1, 100):
             yield types.SimpleNamespace(id=job_id, do=functools.partial(do, job_id))
 
-    async with LocalCluster(shard_count=1) as cluster:
+    async with LocalCluster(namespace="jobs", shard_count=1) as cluster:
         for name, job_count in (("a", 10), ("b", 20)):
-            executor = Executor(cluster.endpoints, namespace="test", name=name)
             store = Stored(load=load, save=save)
-            run_block(
+            variables = run_block(
                 "cursor",
-                executor=executor,
+                endpoints=cluster.endpoints,
+                Executor=functools.partial(Executor, name=name),
                 messages_of=messages_of,
                 SqlStore=lambda *_, s=store, **_k: s,
             )
-            async with executor:
+            async with variables["executor"]:
                 await cluster.until(lambda count=job_count: len(done) >= count)
     assert done == list(range(1, saved["0"] + 1))
 

@@ -2,11 +2,10 @@
 
 import asyncio
 import contextlib
-import inspect
 import logging
 import math
 import weakref
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
 
@@ -21,10 +20,9 @@ from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.base.slot_requests import Outcome
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls import PollExchange
-from shard_coordinator.asgi.rejection import OpenState, Reject, RejectedShard, as_rejection
+from shard_coordinator.asgi.rejection import Reject, RejectedShard, as_rejection
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
 from shard_coordinator.asgi.serving.file_check import FileCheck
-from shard_coordinator.asgi.serving.job_calls import JobCalls
 from shard_coordinator.asgi.serving.response_time import ResponseTime
 from shard_coordinator.asgi.serving.save_waits import CLIENT_LEFT, wait_with_client
 from shard_coordinator.asgi.serving.stored import StoredKeys
@@ -33,8 +31,9 @@ from shard_coordinator.asgi.serving.unknown_keys import UnknownKeys
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.scope import Scope as RunScope
-from shard_coordinator.executor.runs.threads import in_one_thread
+from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
 from shard_coordinator.ownership.activity import running_request
 from shard_coordinator.ownership.load import LoadRecorder
 from shard_coordinator.ownership.shard import Shard
@@ -42,8 +41,8 @@ from shard_coordinator.stored.transactions.blocks import open_blocks
 from shard_coordinator.wire.hashing import is_left_over
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
+_job_log: Final = logging.getLogger("shard_coordinator.asgi.serving.job_calls")
 
-StateGenerator = Callable[[Shard], AsyncIterator[Any] | Iterator[Any]]
 _Measure = Callable[[Any], Awaitable[Any]]
 _Running = tuple[object, _Measure, Callable[[], Charge], ResponseTime, CleanUps]
 
@@ -74,7 +73,7 @@ class LocalShards:
         self.unknown: Final = UnknownKeys(has_generator=state is not None)
         # A store ends its own shards, and hashed ones are limited in number.
         self._may_be_unknown: Final = self.stored is None and shard_count is None
-        self.job_calls: Final = JobCalls()
+        self.job_calls: Final = JobCalls(_job_log)
         self._open_state = _as_context_manager(state, concurrency)
         if has_jobs and self.stored is None:  # a store has nothing to close, and must save in time
             self._open_state = self.job_calls.closing_after_jobs(self._open_state)
@@ -289,8 +288,4 @@ def _as_context_manager(state: Any, concurrency: int) -> OpenState:
         return lambda _: contextlib.nullcontext()
     if isinstance(state, StoredKeys):
         return state.open
-    if inspect.isasyncgenfunction(state):
-        return contextlib.asynccontextmanager(state)
-    if not inspect.isgeneratorfunction(state):
-        raise TypeError(f"state must be an undecorated generator function or `Stored`: {state!r}")
-    return contextlib.asynccontextmanager(in_one_thread(state, concurrency=concurrency))
+    return generator_opener(state, concurrency)

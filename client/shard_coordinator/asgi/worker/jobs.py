@@ -6,7 +6,7 @@ from typing import Final
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.worker.always import Always
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.jobs.definitions import STATE_INPUTS, Job
 from shard_coordinator.executor.jobs.registry import JobRegistry
 
 
@@ -23,7 +23,7 @@ class Jobs(JobRegistry):
     change is saved.
     """
 
-    _job_inputs = ("state", "stored")
+    _job_inputs = STATE_INPUTS
 
     def __init__(self) -> None:
         super().__init__()

@@ -16,6 +16,8 @@ class Run(abc.ABC):
     """False once the state that requests need is gone."""
     may_lose_state = False
     """Whether a failure skips the code that saves, and so also counts as a failed stop."""
+    has_returned_after_refusal = False
+    """Whether its code has called `finish`, and has returned only after that was refused."""
 
     @abc.abstractmethod
     async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
@@ -28,6 +30,9 @@ class Run(abc.ABC):
     @abc.abstractmethod
     async def stop(self) -> None:
         """End the run and wait for it. Raises an error that may have cost state."""
+
+    def note_refused_finish(self) -> None:  # noqa: B027 - optional
+        """Note that the shard stays, although `finish` was called."""
 
     async def wait(self) -> None:  # noqa: B027 - optional
         """Wait for the clean-up that follows `on_end`."""

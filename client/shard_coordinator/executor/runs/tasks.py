@@ -5,8 +5,8 @@ import contextlib
 import functools
 import inspect
 import logging
-from collections.abc import Callable, Coroutine
-from typing import Any, Final
+from collections.abc import Callable, Coroutine, Mapping
+from typing import Any, Concatenate, Final
 
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.frameworks.calls import call_task
@@ -25,18 +25,19 @@ from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 
-ShardTask = Callable[[Shard], object]
+ShardTask = Callable[Concatenate[Shard, ...], object]
+TaskInputs = Mapping[str, Callable[[Shard], object]]  # what a function takes by name, for each run
 
 FINISH_TIMEOUT_S: Final = 300.0  # the default of `finish_timeout_s` for an executor with tasks
 THREAD_HINT_S: Final = 3.0  # before an impatient second Ctrl-C
 
 
-def require_task_function(function: ShardTask) -> None:
+def require_task_function(function: ShardTask, inputs: TaskInputs) -> None:
     """Raise TypeError unless the function can be a shard's task."""
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise TypeError(f"{function!r} is a generator function; register it with `@executor.shard`")
     try:
-        signature_of(function).bind("shard")
+        signature_of(function).bind("shard", **inputs)
     except TypeError as error:
         raise TypeError(f"{function!r} must be a function that takes the shard: {error}") from None
     except ValueError:  # a built-in function without a signature
@@ -51,15 +52,18 @@ class TaskRun(Run):
     def __init__(
         self,
         function: ShardTask,
+        inputs: TaskInputs,
         recorder: LoadRecorder | None,
         new_scope: Callable[..., TaskScope[Any]],
         shard: Shard,
     ) -> None:
         self._function: Final = function
+        self._inputs: Final = inputs
         self._shard: Final = shard
         self._recorder: Final = recorder
         self._on_end: Callable[[BaseException | None], object] | None = None
         self._stop_error: Exception | None = None
+        self._was_finish_refused = False
         self.scope = new_scope(shard, self._report_end)
 
     async def start(self, on_end: Callable[[BaseException | None], object]) -> None:
@@ -77,6 +81,10 @@ class TaskRun(Run):
         await self.wait()
         if self._stop_error is not None:
             raise self._stop_error
+
+    def note_refused_finish(self) -> None:
+        """Let a function that has called `finish` return after its clean-up all the same."""
+        self._was_finish_refused = self.scope.knows_of_stop
 
     async def wait(self) -> None:
         """Wait until the call and its children have ended."""
@@ -142,6 +150,9 @@ class TaskRun(Run):
         except BaseException as error:  # noqa: BLE001 - a library's own kind
             return error
         else:
+            if self._was_finish_refused and not self._is_stop_near():
+                self.has_returned_after_refusal = True
+                return None
             reason = (
                 "the task returned; call shard.finish() if its work is done,"
                 " or use `@executor.job` to repeat it"
@@ -149,16 +160,16 @@ class TaskRun(Run):
         return None if self._is_stop_near() else RuntimeError(reason)
 
     async def _call(self) -> None:
-        is_plain = not is_async(self._function)
-        body = await self._call_in_thread() if is_plain else self._function(self._shard)
+        inputs = {name: get(self._shard) for name, get in self._inputs.items()}
+        call = functools.partial(self._function, self._shard, **inputs)
+        body = call() if is_async(self._function) else await self._call_in_thread(call)
         if isinstance(body, Coroutine):  # also from a lambda, or from a decorator's wrapper
             copy_locals()
             report_shared_session(current_app())
             work = body if self._recorder is None else self._recorder.measure(self._shard, body)
             await self.scope.run(work, body)
 
-    async def _call_in_thread(self) -> Any:
-        call = functools.partial(self._function, self._shard)
+    async def _call_in_thread(self, call: Callable[[], object]) -> Any:
         if self._recorder is not None:
             call = functools.partial(self._recorder.call, self._shard, call)
         context = shared_context()  # it may run an event loop of its own

@@ -20,6 +20,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.network import calls
 from shard_coordinator.network.connection import Connection, decoded_answer
+from shard_coordinator.ownership.activity import Block
 from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.wire.protocol import Acks, EpochRef
@@ -83,6 +84,7 @@ class RetirementReporter:
         self._flushed_at: dict[Shard, float] = {}
         self._reported: dict[Shard, float] = {}  # until when each release is expected
         self._swept_at = -math.inf
+        self._has_explained_held_value = False
 
     async def run(self) -> None:
         """Report shards until cancelled."""
@@ -211,12 +213,13 @@ class RetirementReporter:
             shard.key,
             "it keeps running: it is pinned, its namespace is fixed, or a node is too old",
         )
-        shard.activity.finished_at = None
+        self._runner.refuse_finish(shard)
 
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
         self._refused = set(filter(self._runner.holds, self._refused))
         self._flushed_at = {s: at for s, at in self._flushed_at.items() if self._runner.holds(s)}
+        self._explain_held_value(ttl_s)
         excess = 0 if keep is None else len(self._runner.granted()) - keep
         idle = self.idle_shards(ttl_s, is_room_short=excess > 0)
         now = self._clock()
@@ -226,6 +229,22 @@ class RetirementReporter:
             if (is_due := shard.activity.timeout_idle_s >= ttl_s) or place < excess
         }
         self._early = {shard for shard, idle_s in self._idle.items() if idle_s < ttl_s}
+
+    def _explain_held_value(self, ttl_s: float) -> None:
+        """Warn once if only a `Stored.use` that its own code holds keeps a shard from its end."""
+        for shard in () if self._has_explained_held_value else self._runner.in_use():
+            activity = shard.activity
+            if self._clock() - activity.changed_at < ttl_s or activity.is_kept():
+                continue
+            if all(map(_is_held_value, activity.requests())):
+                self._has_explained_held_value = True
+                _log.warning(
+                    "held_value_prevents_idle_end namespace=%s shard=%r hint=%s",
+                    self._profile.namespace,
+                    shard.key,
+                    "an open `Stored.use` block is a use; pass the store as `state` instead",
+                )
+                return
 
     async def _report_idle(self, ttl_s: float) -> None:
         if self._clock() >= self._sweep_at(ttl_s):
@@ -321,6 +340,10 @@ class RetirementReporter:
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None
+
+
+def _is_held_value(use: object) -> bool:
+    return isinstance(use, Block) and use.may_last
 
 
 def _save_changes(shard: Shard) -> bool:

@@ -374,6 +374,8 @@ class ShardRunner:
         activity = handle.activity
         if handle.may_act() and not activity.is_closed:
             activity.was_requested = True
+            if shard.is_task_finished:
+                shard.run_finished_task_again()
             return handle
         handle.touch()  # a caller waits for its stop, which therefore gets an early turn
         return None
@@ -449,6 +451,11 @@ class ShardRunner:
     def is_started(self, handle: Shard) -> bool:
         """Whether this run of the shard has completed its start and still may act."""
         return self.holds(handle) and self._shards[handle.key].state.is_started and handle.may_act()
+
+    def refuse_finish(self, handle: Shard) -> None:
+        """Let a shard that has called `finish` go on."""
+        if self.holds(handle):
+            self._shards[handle.key].refuse_finish()
 
     def set_idle_ttl(self, ttl_s: float | None) -> None:
         """Set the policy's time for which a shard may be unused before it is reported."""
@@ -659,7 +666,7 @@ class ShardRunner:
     async def _call(self, shard: ShardRun, *, is_start: bool) -> BaseException | None:
         """Run a start or prepare callback. Raises TimeoutError if it was slow and unwanted."""
         code = self._code
-        if is_start and code.has_task:  # that start returns at once
+        if is_start and code.starts_at_once:
             self.pauses.watch_warm_up(shard.handle.activity)
             return await catch_callback(shard.start(), shard.start, shard.handle)
         callback: object

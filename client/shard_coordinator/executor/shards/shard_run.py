@@ -1,9 +1,13 @@
 """The record of one shard in this process, from its first callback to the end of its stop.
 
 It restarts a task or generator that ends too early, so the reconciler sees one running shard.
+
+An executor's `state` has a run of its own, around that of the task. A failed task restarts with the
+state that is in memory. A failed state stops the task first, and both start again.
 """
 
 import asyncio
+import contextlib
 import enum
 import logging
 from collections.abc import Callable
@@ -11,7 +15,7 @@ from typing import Any, Final, Protocol
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.contexts import executor_context
-from shard_coordinator._support.user_code.callbacks import error_text, run_callback
+from shard_coordinator._support.user_code.callbacks import catch_callback, error_text, run_callback
 from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.run import Run
@@ -76,7 +80,9 @@ class ShardRun:
         self._failures: Final = failures
         self._clock: Final = handle.activity.clock
         self._run: Run | None = None  # the last one that has started
-        self._has_run_failed = False  # that run has
+        self._state_run: Run | None = None  # likewise
+        self._has_run_failed = False  # one of those has
+        self.is_task_finished = False  # it has called `finish`, and no request has come since
         self._started_at = NEVER
         self._restart: asyncio.Task[None] | None = None
         self._wait: WorkWait | None = None
@@ -85,7 +91,17 @@ class ShardRun:
     @property
     def is_serving(self) -> bool:
         """Whether it has the state that requests need."""
-        return self.state.is_started if self._run is None else self._run.is_serving
+        run = self._state_run or self._run
+        return self.state.is_started if run is None else run.is_serving
+
+    @property
+    def _runs(self) -> list[Run]:
+        """The runs in the order in which they stop."""
+        return [run for run in (self._run, self._state_run) if run is not None]
+
+    @property
+    def _is_state_closed(self) -> bool:
+        return self._state_run is not None and not self._state_run.is_serving
 
     @property
     def admits_jobs(self) -> bool:
@@ -115,8 +131,8 @@ class ShardRun:
         if ends_at < self.state.ends_at:
             self.state.ends_at, self.state.end_cause = ends_at, cause
         self.handle.activity.notify()
-        if self._run is not None:
-            self._run.scope.note_change()
+        for run in self._runs:
+            run.scope.note_change()
 
     # Starts and restarts
 
@@ -136,10 +152,46 @@ class ShardRun:
             activity.finished_at = self._clock() + _SERVE_ONCE_S
 
     async def _start_run(self) -> None:
-        if (run := self._code.new_run(self.handle)) is None:
-            return
+        """Load the state unless it is open, and then start the other code."""
+        if self._state_run is None or self._is_state_closed:
+            state_run = self._code.new_state_run(self.handle, self._stop_task_of_failed_state)
+            if state_run is not None:
+                await self._begin(state_run)
+                self._state_run, self._run = state_run, None
+        if not self._is_state_closed and (run := self._code.new_run(self.handle)) is not None:
+            await self._begin(run)
+            self._run = run
+
+    async def _begin(self, run: Run) -> None:
         await run.start(lambda error: self._run_ended(run, error))
-        self._run, self._started_at, self._has_run_failed = run, self._clock(), False
+        self._started_at, self._has_run_failed = self._clock(), False
+
+    async def _stop_task_of_failed_state(self) -> None:
+        if self.stage is Stage.STOPPING:  # `stop` ends the task, and reports its error
+            if self._run is not None:
+                await self._run.wait()
+            return
+        if self._restart is not None:
+            self._restart.cancel()
+        self.is_task_finished = False
+        if self._run is not None:
+            await catch_callback(self._run.stop(), "task", self.handle)
+
+    def refuse_finish(self) -> None:
+        """Serve again, because the coordinator keeps the shard."""
+        if self._run is not None and not self.handle.activity.was_unlisted:
+            self._run.note_refused_finish()
+            self.is_task_finished |= self._restart is None or self._restart.done()
+        self.handle.activity.finished_at = None
+
+    def run_finished_task_again(self) -> None:
+        """Note a request for a shard whose `finish` was refused. Thread-safe.
+
+        Elsewhere, that request would have created the shard again, and so have run its task. A
+        restart at the refusal would repeat a task that does its work once, without end.
+        """
+        self.is_task_finished = False
+        self.handle.activity.notify()
 
     def _run_ended(self, run: Run, error: BaseException | None) -> None:
         shard = self.handle
@@ -148,9 +200,14 @@ class ShardRun:
             if error is not None:
                 _log.info("run_failed_during_stop shard=%r error=%r", self.key, error_text(error))
             return
-        if error is None and shard.is_finished and not shard.activity.was_unlisted:
+        if run is self._run and self._is_state_closed:
+            return  # it starts again after the state
+        is_finished = shard.is_finished and not shard.activity.was_unlisted
+        if error is None and is_finished and run is self._run:
             self._failures.forget(shard)
-            return
+            self.is_task_finished = True
+        elif not run.has_returned_after_refusal:
+            self.is_task_finished = False
         delay_s = _RESTART_MIN_S
         if error is not None and self._code.is_leaving and not run.may_lose_state:
             # The signal that ends this process may have ended the task's child processes too.
@@ -165,7 +222,8 @@ class ShardRun:
     async def _start_again(self, ended: Run, delay_s: float) -> None:
         while self.stage is not Stage.STOPPING:
             await asyncio.sleep(delay_s)
-            await ended.wait()
+            for run in self._runs:
+                await run.wait()
             await self.handle.activity.wait_until(self._may_restart)
             if self.handle.activity.is_stopping:  # until the coordinator retires it or declines to
                 delay_s = _RESTART_MIN_S
@@ -182,6 +240,8 @@ class ShardRun:
                 return
 
     def _may_restart(self) -> bool:
+        if self.is_task_finished:
+            return False
         if self._wait is None or self._code.is_leaving:
             return self._is_staying()
         return self.handle.may_act() and self._wait.admits_restart(self._clock())
@@ -241,8 +301,8 @@ class ShardRun:
 
     def limit_thread_waits(self, ends_at: float) -> None:
         """Wait for the calls in threads that the stop cuts at most until then."""
-        if self._run is not None:
-            self._run.scope.limit_thread_waits(ends_at)
+        for run in self._runs:
+            run.scope.limit_thread_waits(ends_at)
 
     def _leave_queue(self, stage: Stage) -> None:
         self.stage = stage
@@ -260,18 +320,18 @@ class ShardRun:
             self._wait.interrupt_spared()
 
     def has_task(self, task: asyncio.Task[Any]) -> bool:
-        """Whether the task belongs to the current run. Thread-safe."""
-        return self._run is not None and self._run.scope.has_task(task)
+        """Whether the task belongs to a current run. Thread-safe."""
+        return any(run.scope.has_task(task) for run in self._runs)
 
     async def stop(self) -> None:
-        """End the run. Raises an error that may have cost state."""
+        """End the task or other code, then the state. Raises an error that may have cost state."""
         if self._restart is not None and self._restart.cancel():
             await asyncio.wait({self._restart})
-        if self._run is not None:
-            try:
-                await self._run.stop()
-            finally:
-                self.interrupt_spared()
+        if self._runs:
+            async with contextlib.AsyncExitStack() as stops:  # an error must not skip the save
+                stops.callback(self.interrupt_spared)
+                for run in reversed(self._runs):
+                    stops.push_async_callback(run.stop)
         elif self._code.on_stop is not None:  # the shard was only prepared
             await run_callback(self._code.on_stop, self.handle)
 

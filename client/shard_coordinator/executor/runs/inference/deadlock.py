@@ -35,6 +35,14 @@ def is_deadlocked(
     return not _is_reachable({id(shard), *awaited, *(id(one.task) for one in members)}, own)
 
 
+def waits_for_ever(members: Collection[WatchedMember]) -> bool:
+    """Whether nothing but a cancellation by the kit can wake any of these tasks."""
+    if any(one.awaited is None or one.awaited.done() for one in members):
+        return False
+    wanted = {id(part) for one in members for part in (one.awaited, one.task)}
+    return not _is_reachable(wanted, [*members, *(one.task for one in members)])
+
+
 def _is_reachable(wanted: set[int], own: list[object]) -> bool:
     objects, edges = _search(own)
     known = Counter(part for parts in edges.values() for part in parts)

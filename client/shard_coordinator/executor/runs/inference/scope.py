@@ -20,7 +20,7 @@ from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.deadlines import NEVER, StopLimits
 from shard_coordinator.executor.runs.inference.blocks import Blocks
 from shard_coordinator.executor.runs.inference.child_errors import ChildError, ChildErrors
-from shard_coordinator.executor.runs.inference.deadlock import is_deadlocked
+from shard_coordinator.executor.runs.inference.deadlock import is_deadlocked, waits_for_ever
 from shard_coordinator.executor.runs.inference.frame_rules import (
     block_callers,
     read_task_creation,
@@ -411,16 +411,19 @@ class InferringScope(TaskScope[WatchedMember]):
             if self._loops.release_waiting_tasks():
                 self._alarm.wake()
                 return NEVER
+            # After `finish()`, a task gets time for its clean-up, unless it provably has none.
+            is_first_wait = self._work_ended_at == NEVER
+            is_idle = is_first_wait and self._shard.is_finished and waits_for_ever(running)
             self._work_ended_at = min(self._work_ended_at, now)
             cancel_at = self._deadlines(work_ended_at=self._work_ended_at).cancel_at
-            if any(one.has_seen_stop for one in running):
+            if not is_idle and any(one.has_seen_stop for one in running):
                 if now < cancel_at:
                     return cancel_at
                 _log.warning(
                     "task_cancelled_late shard=%r hint=%s",
                     self._shard.key,
                     "it saw the stop but did not end in time, so its clean-up may be incomplete;"
-                    " with `stops_itself=True`, a stop waits for it",
+                    " return after `finish()`, or let a stop wait for it with `stops_itself=True`",
                 )
         self._cancel_main()
         return NEVER

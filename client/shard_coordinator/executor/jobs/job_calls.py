@@ -13,19 +13,18 @@ import logging
 from collections.abc import AsyncIterator, Callable
 from typing import Any, Final
 
-from shard_coordinator.asgi.rejection import OpenState
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.executor.jobs.attempts import Attempt
 from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.runs.state import OpenState
 from shard_coordinator.ownership.shard import Shard
-
-_log: Final = logging.getLogger(__name__)
 
 
 class JobCalls:
-    """The calls of job functions in one middleware. A thread's call can outlast its run."""
+    """The calls of job functions with one `state`. A thread's call can outlast its run."""
 
-    def __init__(self) -> None:
+    def __init__(self, log: logging.Logger) -> None:
+        self._log: Final = log
         self._calls: Final[dict[object, tuple[Shard, Job]]] = {}  # any thread changes it
         self._late_closes: Final[set[asyncio.Task[None]]] = set()
 
@@ -74,7 +73,7 @@ class JobCalls:
         return any("state" in job.inputs or not with_state for job in jobs)
 
     async def _delay_close(self, shard: Shard, stack: contextlib.AsyncExitStack) -> None:
-        _log.warning(
+        self._log.warning(
             "stop_waits_for_job shard=%r hint=%s",
             shard.key,
             "let a long job return once `shard.is_wanted_elsewhere` is true",

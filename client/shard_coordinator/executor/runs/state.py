@@ -1,0 +1,72 @@
+"""Opens the `state` of an executor or of the middleware, and runs the former for one shard."""
+
+import asyncio
+import contextlib
+import inspect
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
+from contextlib import AbstractAsyncContextManager
+from typing import Any, Final
+
+from shard_coordinator._support.contexts import state_task
+from shard_coordinator.executor.runs.generators import GeneratorRun
+from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.executor.runs.threads import in_one_thread
+from shard_coordinator.ownership.activity import STATE_USE, Activity, Block
+from shard_coordinator.ownership.shard import Shard
+
+type StateGenerator[T = Any] = Callable[[Shard], AsyncIterator[T] | Iterator[T]]
+OpenState = Callable[[Shard], AbstractAsyncContextManager[Any]]
+
+
+def generator_opener(state: Any, concurrency: int) -> OpenState:
+    """Turn a `state` generator, plain or async, into a function that opens a shard's state."""
+    if inspect.isasyncgenfunction(state):
+        return contextlib.asynccontextmanager(state)
+    if not inspect.isgeneratorfunction(state):
+        raise TypeError(f"state must be an undecorated generator function or `Stored`: {state!r}")
+    return contextlib.asynccontextmanager(in_one_thread(state, concurrency=concurrency))
+
+
+class StateRun(GeneratorRun):
+    """Keeps one shard's state open. However it ends, `stop_task` comes before the save."""
+
+    def __init__(
+        self,
+        open_state: OpenState,
+        survivors: Survivors,
+        shard: Shard,
+        stop_task: Callable[[], Awaitable[None]],
+    ) -> None:
+        self._stop_task: Final = stop_task
+        self._has_closed = False
+        super().__init__(self._hold(open_state), survivors, shard)
+
+    async def _hold(self, open_state: OpenState) -> AsyncGenerator[None]:
+        state_task.set(asyncio.current_task())
+        async with open_state(self._shard):
+            with _without_own_uses(self._shard.activity):
+                try:
+                    yield
+                finally:
+                    await self._stop_task()
+        self._has_closed = True
+
+    def _failure(self) -> BaseException | None:
+        """A state that closes without an error, as after its deletion, is only loaded again."""
+        return None if self._has_closed and self._worker_error is None else super()._failure()
+
+
+@contextlib.contextmanager
+def _without_own_uses(activity: Activity) -> Iterator[None]:
+    """Do not count the `Stored.use` blocks that span the `yield`, or the shard would never idle."""
+    task = asyncio.current_task()
+    blocks = [use for use in activity.requests() if isinstance(use, Block)]
+    own = [block for block in blocks if block.what == STATE_USE and block.worker() is task]
+    for block in own:
+        block.is_held = True
+        activity.end(block)
+    try:
+        yield
+    finally:
+        for block in own:
+            activity.begin(block)  # because its own exit ends it

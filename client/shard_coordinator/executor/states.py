@@ -1,0 +1,101 @@
+"""Gives a shard's task, jobs and requests the value of `Executor(state=...)`."""
+
+import contextlib
+import inspect
+import logging
+from collections.abc import AsyncIterator, Sequence
+from contextlib import AbstractAsyncContextManager
+from dataclasses import replace
+from typing import Any, Final, Protocol, runtime_checkable
+
+from shard_coordinator._support.signatures import signature_of
+from shard_coordinator.errors import Misdirected
+from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.jobs.job_calls import JobCalls
+from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
+from shard_coordinator.executor.runs.tasks import ShardTask, TaskInputs
+from shard_coordinator.ownership.shard import Shard
+
+_log: Final = logging.getLogger("shard_coordinator.jobs")
+
+
+class HeldValue[T](Protocol):
+    """What an executor needs of a `StoredValue`."""
+
+    @property
+    def value(self) -> T:
+        """The current value."""
+
+
+@runtime_checkable
+class StateStore[T](Protocol):
+    """What an executor needs of a `Stored`."""
+
+    def _hold(self, shard: Shard) -> AbstractAsyncContextManager[HeldValue[T]]:
+        """Open the shard, and keep its own key loaded during the block."""
+
+    def _use_for_job(self, shard: Shard) -> AbstractAsyncContextManager[HeldValue[T]]:
+        """Use the shard's own key. The block ends once its changes are saved or discarded."""
+
+
+class ShardStates[T]:
+    """The open states of one executor's shards."""
+
+    def __init__(self, state: StateStore[T] | StateGenerator[T], concurrency: int) -> None:
+        self._store: Final = state if isinstance(state, StateStore) else None
+        self._job_calls: Final = JobCalls(_log)
+        self._open: Final[OpenState] = (
+            self._job_calls.closing_after_jobs(generator_opener(state, concurrency))
+            if self._store is None
+            else self._store._hold  # noqa: SLF001 - the protocol above
+        )
+        self._opened: Final[dict[Shard, Any]] = {}  # a value, or a store's `HeldValue`
+        self.starts_in_thread: Final = inspect.isgeneratorfunction(state)
+
+    @contextlib.asynccontextmanager
+    async def open(self, shard: Shard) -> AsyncIterator[None]:
+        """Load the shard's state, offer it during the block, and then save it."""
+        async with self._open(shard) as self._opened[shard]:
+            try:
+                yield
+            finally:
+                del self._opened[shard]
+
+    def value(self, shard: Shard) -> T:
+        """Return the shard's state. Thread-safe."""
+        opened = self._require_open(shard)
+        value: T = opened if self._store is None else opened.value
+        return value
+
+    def _require_open(self, shard: Shard) -> Any:
+        try:
+            return self._opened[shard]
+        except KeyError:
+            raise Misdirected(f"the state of {shard!r} is not loaded here") from None
+
+    def task_inputs(self, function: ShardTask) -> TaskInputs:
+        """Return the inputs that a task function names after the shard."""
+        try:
+            names = list(signature_of(function).parameters)[1:]
+        except TypeError, ValueError:  # `require_task_function` decides
+            return {}
+        self._check_inputs("the task", names)
+        offered = {"state": self.value, "stored": self._require_open}
+        return {name: get for name, get in offered.items() if name in names}
+
+    def with_inputs(self, job: Job) -> Job:
+        """Return the job with access to the state."""
+        self._check_inputs(f"job {job.name!r}", job.inputs)
+        return replace(job, call=self._job_calls.counting(job), open_inputs=self._job_inputs)
+
+    def _check_inputs(self, what: str, names: Sequence[str]) -> None:
+        if "stored" in names and self._store is None:
+            raise TypeError(f"{what} takes `stored`, but `state` is not a `Stored`")
+
+    @contextlib.asynccontextmanager
+    async def _job_inputs(self, shard: Shard) -> AsyncIterator[dict[str, object]]:
+        if self._store is None:
+            yield {"state": self.value(shard)}
+            return
+        async with self._store._use_for_job(shard) as stored:  # noqa: SLF001 - as above
+            yield {"state": stored.value, "stored": stored}
