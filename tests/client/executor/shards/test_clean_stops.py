@@ -219,6 +219,36 @@ async def test_an_owner_that_never_starts_the_shard_passes_no_clean_stop_on(star
             assert not await starts.after_drain("b", "c")
 
 
+@pytest.mark.parametrize(("recovery_s", "is_clean"), [(1, True), (600, False)])
+async def test_a_recovery_in_the_state_is_complete_or_is_left_to_the_next_owner(
+    starts, recovery_s, is_clean
+):
+    async def state(shard):
+        starts.seen.append(("a", shard.last_stop_was_clean))
+        await asyncio.sleep(recovery_s)
+        yield
+
+    async def task(_shard):
+        await asyncio.Event().wait()
+
+    a = Executor(starts.cluster.endpoints, namespace="test", name="a", state=state)
+    a.task(task)
+    async with a:
+        await starts.first()
+        await starts.cluster.advance(2)
+        assert await starts.after_drain() is is_clean
+
+
+async def test_a_killed_owner_leaves_no_clean_stop(starts):
+    async with starts.executor("a"):
+        await starts.first()
+    async with starts.executor("b"):
+        assert await starts.next_on("b")
+        async with starts.executor("c"):
+            await starts.cluster.kill("b")
+            assert not await starts.next_on("c")
+
+
 async def test_only_the_first_attempt_of_a_start_follows_the_clean_stop(starts):
     seen = []
 
