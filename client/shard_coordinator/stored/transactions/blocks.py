@@ -14,11 +14,13 @@ from shard_coordinator.stored import calls
 from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
-from shard_coordinator.stored.transactions.drafts import ConflictError, Draft
+from shard_coordinator.stored.transactions.drafts import Draft
+from shard_coordinator.stored.transactions.edits import ConflictError
 from shard_coordinator.stored.transactions.mistakes import check_copy, check_copy_soon
 from shard_coordinator.stored.uses import KeyUse
 
 _SLOT_FOR_SAVE_S: Final = 1.0  # a block keeps its slot until the key's unsaved change is so old
+_CHECK_ATTEMPTS: Final = 5
 
 open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
 """The blocks inside which the running code, or its task or thread, began. Some may have ended."""
@@ -44,6 +46,7 @@ class Block:
 
     __slots__ = (
         "_cache",
+        "_copy",
         "_has_changed",
         "_has_copied",
         "_has_turn",
@@ -63,6 +66,7 @@ class Block:
         """Set while its changes can still be committed."""
         self._cache: Final = cache
         self._use: Final = use
+        self._copy: Draft | None = None  # the draft, until it is dropped
         self._has_turn = self._was_delaying = False
         self._has_copied = self._has_changed = self._is_committed = False
 
@@ -84,7 +88,8 @@ class Block:
             text = f"the transaction on key {self.entry.key!r} did not begin: a save is overdue"
             raise Unavailable(text) from self.entry.error
         self.entry.require_readable()
-        self.draft, self._has_copied = Draft(self.entry.value), True
+        self.draft = self._copy = Draft(self.entry.value)
+        self._has_copied = True
         use.open_blocks += 1
         return self.draft
 
@@ -140,13 +145,14 @@ class Block:
     def _accept(self, value: Any) -> None:
         """Refuse what cannot be saved, or the key would lose the unsaved changes of others too."""
         entry, former = self.entry, self.entry.value
+        restore_codec = entry.codec.checkpoint()
         entry.assign(value)
         try:
-            entry.codec.check(value, entry.snapshot())
+            _check_savable(entry)
         except Exception as error:
-            if type(error) is not RuntimeError:  # that means that a thread has changed a dict
-                entry.assign(former)
-                raise UnsavableError(entry.key, error) from error
+            entry.assign(former)
+            restore_codec()
+            raise UnsavableError(entry.key, error) from error
         self._has_changed = True
         if value is not former:
             entry.uses.show_to_requests(value)
@@ -178,9 +184,15 @@ class Block:
             self._has_turn = False
             self.entry.run.turns.release(self.entry.key)
 
+    def drop_copy(self) -> None:
+        """Leave nothing to commit. Safe in the block's thread."""
+        copy, self.draft, self._copy = self._copy, None, None
+        if copy is not None:
+            copy.discard()
+
     def end(self) -> None:
         """Drop the copy, and let the next block begin."""
-        self.draft = None
+        self.drop_copy()
         if self._has_copied:
             use = self._use
             use.open_blocks -= 1
@@ -190,3 +202,17 @@ class Block:
         check_copy_soon(self._use)
         if self._was_delaying and self._use.task is not None:
             self._use.entry.uses.delay_snapshots(self._use)
+
+
+def _check_savable(entry: Entry) -> None:
+    """A RuntimeError can mean that a thread has changed a dict, or can be the value's own error.
+
+    Only the second kind comes each time.
+    """
+    for attempts_left in reversed(range(_CHECK_ATTEMPTS)):
+        try:
+            return entry.codec.check(entry.value, entry.snapshot())
+        except RuntimeError as error:
+            if type(error) is not RuntimeError or not attempts_left:
+                raise
+    return None

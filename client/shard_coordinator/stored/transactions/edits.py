@@ -4,12 +4,19 @@ An edit touches only the fields that differ. A handler in a thread can change th
 moment, and a write of all fields would erase that change.
 """
 
+from collections.abc import Iterable
 from itertools import chain, compress, count, filterfalse, repeat
-from operator import is_not, ne
-from typing import Any, NamedTuple
+from operator import is_not
+from typing import Any, Final, NamedTuple
 
-from shard_coordinator.stored.transactions.readings import are_identical, changed_fields
-from shard_coordinator.stored.transactions.shapes import MISSING, Shape
+from shard_coordinator.stored.transactions.readings import are_identical, parts_among, parts_only_in
+from shard_coordinator.stored.transactions.shapes import MISSING, Lazy, Named, Shape, flatten, run
+
+_PLAIN_KEYS: Final = frozenset({str, bytes})  # two equal ones cannot be told apart
+
+
+class ConflictError(Exception):
+    """Other code has changed what the draft changes too. The message names it."""
 
 
 class Splice(NamedTuple):
@@ -19,57 +26,73 @@ class Splice(NamedTuple):
     stop: int
     children: list[Any]
 
-    def replaced(self, fields: Any) -> list[Any]:
-        """Return the children that the edit takes out of a part that has these fields."""
-        return list(fields[self.start : self.stop])
+    def leaving(self, fields: Any) -> list[Any]:
+        """Return the parts that the edit takes out of a part that has these fields."""
+        return parts_only_in(fields[self.start : self.stop], self.children)
 
-    def inverse(self, fields: Any) -> Splice:
+    def inverse(self, _shape: Any, fields: Any) -> Splice:
         """Return the edit that undoes this one in a part that has these fields."""
-        return Splice(self.start, self.start + len(self.children), self.replaced(fields))
+        return Splice(self.start, self.start + len(self.children), fields[self.start : self.stop])
 
     def conflict(self, before: Any, now: Any) -> str | None:
         """Name what both this edit and the step from `before` to `now` change."""
         is_same = len(before) == len(now) and are_identical(before, now)
         return None if is_same else "a list"
 
-    def write(self, shape: Shape, part: Any) -> None:
+    def checks(self, shape: Any, part: Any, fields: Any) -> list[Lazy]:
+        """Check that the edit still fits a part that had these fields."""
+        return [shape.can_splice(part, fields)]
+
+    def steps(self, shape: Any, part: Any) -> list[Lazy]:
         """Change the part."""
-        shape.splice(part, *self)
+        return [shape.splice(part, slice(self.start, self.stop), self.children)]
 
 
 class Update(NamedTuple):
-    """Sets or removes named fields, and then moves some to the end. A dict's order is saved too."""
+    """Removes named fields, sets others, and moves some to the end. A dict's order is saved too.
 
+    A key that an equal one replaces, as 1.0 does 1, is both removed and set.
+    """
+
+    removed: list[Any]
     names: list[Any]
     children: list[Any]
     moved: list[Any]
 
-    def replaced(self, fields: Any) -> list[Any]:
-        """Return the children that the edit takes out of a part that has these fields."""
-        return [*map(fields.get, self.names, repeat(MISSING))]
+    @property
+    def _touched(self) -> list[Any]:
+        return self.removed + self.names
 
-    def inverse(self, fields: Any) -> Update:
+    def leaving(self, fields: Any) -> list[Any]:
+        """Return the parts that the edit takes out of their fields, or removes as keys."""
+        return parts_among([*self.removed, *map(fields.get, self._touched)])
+
+    def inverse(self, shape: Any, fields: Any) -> Update:
         """Return the edit that undoes this one in a part that has these fields."""
-        keeps_order = not self.moved and all(child is not MISSING for child in self.children)
-        return Update(self.names, self.replaced(fields), [] if keeps_order else list(fields))
+        added = [name for name in self.names if name not in fields]
+        replaced_keys = set(self.removed).intersection(self.names)
+        restored = [*filter(set(self._touched).__contains__, fields)]
+        moved = list(fields) if shape.is_ordered and (self.moved or self.removed) else []
+        return Update([*added, *replaced_keys], restored, [*map(fields.get, restored)], moved)
 
     def conflict(self, before: Any, now: Any) -> str | None:
         """Name what both this edit and the step from `before` to `now` change."""
-        for name in self.names:
+        for name in self._touched:
             if before.get(name, MISSING) is not now.get(name, MISSING):
                 return f"the field {name!r:.60}"
         return None
 
-    def write(self, shape: Shape, part: Any) -> None:
+    def checks(self, shape: Any, part: Any, fields: Any) -> list[Lazy]:
+        """Check that the edit still fits a part that had these fields."""
+        return [shape.holds(part, name, fields.get(name, MISSING)) for name in self._touched]
+
+    def steps(self, shape: Any, part: Any) -> list[Lazy]:
         """Change the part."""
-        for name, child in zip(self.names, self.children, strict=True):
-            if child is MISSING:
-                shape.remove(part, name)
-            else:
-                shape.put(part, name, child)
-        for name in self.moved if shape.is_ordered else ():
-            if name in part:
-                part[name] = part.pop(name)
+        steps = [*map(shape.remove, repeat(part), self.removed)]
+        steps += map(shape.put, repeat(part), self.names, self.children)
+        if self.moved:
+            steps.append(shape.move_to_end(part, self.moved))
+        return steps
 
 
 Edit = Splice | Update
@@ -83,32 +106,84 @@ class Write(NamedTuple):
     fields: Any  # of the part, before the edit
     edit: Edit
 
-    def make(self) -> None:
-        """Change the part."""
-        self.edit.write(self.shape, self.part)
-
     def undo(self) -> None:
         """Give the part its former fields."""
-        self.edit.inverse(self.fields).write(self.shape, self.part)
+        run(flatten(self.edit.inverse(self.shape, self.fields).steps(self.shape, self.part)))
+
+
+def make_all(writes: Iterable[Write]) -> None:
+    """Make all the writes, or raise `ConflictError` if a thread has changed one of their fields.
+
+    Finding a block's changes takes long enough for a thread to run. A check before each write is
+    not enough: Python can switch threads between any two calls, and a conflict at the second write
+    comes after the thread may have built on the first. So the last line has built-in functions do
+    all checks and then all steps. It runs no Python code, apart from a key's own `__hash__`, so
+    under the GIL no thread runs meanwhile.
+    """
+    checks: list[Lazy] = []
+    steps: list[Lazy] = []
+    for shape, part, fields, edit in writes:
+        checks += edit.checks(shape, part, fields)
+        steps += edit.steps(shape, part)
+    steps_if_checked = compress([flatten(steps)], map(all, [flatten(checks)]))
+    try:
+        is_made = bool([*map(list, steps_if_checked)])
+    except AttributeError:  # the check of a slot that a thread has deleted
+        is_made = False
+    if not is_made:
+        raise ConflictError("a field or a list")
 
 
 def edit_between(shape: Shape, old: Any, new: Any) -> Edit:
     """Return the edit that turns one set of fields into another."""
-    if shape.has_names:
-        changes = changed_fields(old, new)
-        moved = _moved(old, new, changes) if shape.is_ordered else []
-        return Update(list(changes), list(changes.values()), moved)
+    return _update(shape, old, new) if isinstance(shape, Named) else _splice(old, new)
+
+
+def _splice(old: list[Any], new: list[Any]) -> Splice:
     shorter = min(len(old), len(new))
-    start = next(compress(count(), map(is_not, old, new)), shorter)
-    kept = next(compress(count(), map(is_not, reversed(old), reversed(new))), shorter)
-    kept = min(kept, shorter - start)
-    return Splice(start, len(old) - kept, new[start : len(new) - kept])
+    same_at_start = _first_difference(old, new, shorter)
+    same_at_end = _first_difference(reversed(old), reversed(new), shorter)
+    same_at_end = min(same_at_end, shorter - same_at_start)
+    children = new[same_at_start : len(new) - same_at_end]
+    return Splice(same_at_start, len(old) - same_at_end, children)
 
 
-def _moved(old: dict[Any, Any], new: dict[Any, Any], changes: dict[Any, Any]) -> list[Any]:
-    """Return the names from the first one on that the changes alone would put in a wrong place."""
-    if [*old] == [*new][: len(old)]:
+def _first_difference(old: Iterable[Any], new: Iterable[Any], default: int) -> int:
+    return next(compress(count(), map(is_not, old, new)), default)
+
+
+def _update(shape: Named, old: dict[Any, Any], new: dict[Any, Any]) -> Update:
+    is_changed = map(is_not, new.values(), map(old.get, new, repeat(MISSING)))
+    assigned = dict(compress(new.items(), is_changed))
+    if len(old) <= len(new) and are_identical(old, new):  # any new names are at the end
+        return Update([], list(assigned), list(assigned.values()), [])
+    removed = [*filterfalse(new.__contains__, old)]
+    moved = []
+    if shape.is_ordered:
+        for old_key, new_key in _replaced_keys(old, new):
+            removed.append(old_key)
+            assigned[new_key] = new[new_key]
+        moved = _moved(old, new, set(removed), assigned)
+    return Update(removed, list(assigned), list(assigned.values()), moved)
+
+
+def _replaced_keys(old: dict[Any, Any], new: dict[Any, Any]) -> list[tuple[Any, Any]]:
+    """Return pairs of keys that are equal, but not the same."""
+    if _PLAIN_KEYS.issuperset(map(type, chain(old, new))):
         return []
-    order = chain(filter(new.__contains__, old), filterfalse(old.__contains__, changes))
-    start = next(compress(count(), map(ne, order, new)), None)
-    return [] if start is None else list(new)[start:]
+    old_keys = dict(zip(old, old, strict=True))
+    differing = compress(new, map(is_not, new, map(old_keys.get, new, new)))
+    return [(old_keys[key], key) for key in differing if not _is_same_key(old_keys[key], key)]
+
+
+def _is_same_key(old: Any, new: Any) -> bool:
+    return type(old) is type(new) and type(old) in (*_PLAIN_KEYS, int)
+
+
+def _moved(
+    old: dict[Any, Any], new: dict[Any, Any], removed: set[Any], assigned: dict[Any, Any]
+) -> list[Any]:
+    """Return the names from the first one on that the changes alone would put in a wrong place."""
+    appended = [name for name in assigned if name in removed or name not in old]
+    order = [*filterfalse(removed.__contains__, old), *appended]
+    return list(new)[_first_difference(order, new, len(new)) :]

@@ -1,169 +1,275 @@
-"""How each type of object in a value is copied, read and changed.
+"""How the fields of each kind of part are read and written.
 
 A *part* is an object that can change, or that can hold one: a dict, list, set, tuple or record. Its
 *fields* are a dict's entries, a set's items or a record's attributes, which have *names*, or else
 the items of a sequence. What a field holds is a *child* of the part. Any other object is a *leaf*,
 which a copy shares with its original.
+
+A shape uses only the methods of the built-in base class. The program's own code, such as a
+validator or a `__setitem__` that evicts, has run in the block, and must not run a second time.
+
+Checks and writes are returned as *lazy* iterators over built-in functions, which do their work when
+they are consumed. `edits.make_all` says why.
 """
 
-import copy
-import enum
 import functools
-import operator
-import sys
 import types
-from collections import deque
-from collections.abc import Iterable
+from collections import OrderedDict, defaultdict, deque
+from collections.abc import Iterable, Iterator
+from itertools import chain, repeat, starmap
+from operator import call, eq, is_, le, setitem
 from typing import Any, Final
 
 import msgspec
 
 MISSING: Final = object()
 """The child of a field that does not exist."""
-SCALARS: Final[frozenset[type]] = frozenset({str, int, float, bool, bytes, type(None)})
 
-_CACHED_TYPES: Final = 1024
-_CONSTANTS: Final[tuple[type, ...]] = (
-    *SCALARS,
-    enum.Enum,
-    type,
-    types.FunctionType,
-    types.BuiltinFunctionType,
-    msgspec.UnsetType,
-)
-# Their objects are no data, and a copy of a lock or an event would no longer reach its waiters.
-_SHARED_MODULES: Final = frozenset(
-    {"_asyncio", "_thread", "asyncio", "logging", "threading", "zoneinfo"}
-)
+Lazy = Iterator[Any]
+Columns = tuple[list[int], list[Any], list[Any]]
+"""The number of fields of each part, and then the names and the children of all fields."""
+
+flatten: Final = chain.from_iterable
+
+
+def run(steps: Iterable[Any]) -> None:
+    """Consume a lazy iterator."""
+    deque(steps, maxlen=0)
+
+
+def _calls(*calls: tuple[Any, ...]) -> Lazy:
+    """Each tuple has a function and its arguments."""
+    return starmap(call, calls)
+
+
+def _returns(expected: Any, *function_and_arguments: Any) -> Lazy:
+    return map(is_, starmap(call, [function_and_arguments]), [expected])
 
 
 class Shape:
-    """A list, and the base of all other shapes."""
+    """One kind of fields. A subclass of `dict` has two: its entries and its attributes."""
 
-    has_names = False
     is_ordered = True
+    has_keys = False
+    """Whether the names are the program's own objects, which can be parts too."""
 
-    def copy(self, parts: list[Any]) -> list[Any]:
-        """Return shallow copies of parts of one type."""
-        return list(map(list.copy, parts))
+    def read(self, parts: list[Any]) -> Columns:
+        """Return the fields of parts of one type."""
+        raise NotImplementedError
 
-    def views(self, parts: list[Any]) -> list[Any]:
-        """Return each part's fields as a dict or a sequence, which may be the part itself."""
-        return parts
+    def children(self, parts: list[Any]) -> list[Any]:
+        """Return only the last column of `read`."""
+        return self.read(parts)[2]
 
     def fields(self, part: Any) -> Any:
         """Return a new dict or list with the part's fields."""
-        [view] = self.views([part])
-        return view.copy() if self.has_names else list(view)
-
-    def put(self, part: Any, name: Any, child: Any) -> None:
-        """Set one field."""
-        part[name] = child
+        raise NotImplementedError
 
     def put_all(self, parts: Iterable[Any], names: Iterable[Any], children: list[Any]) -> None:
-        """Set one field in each of the parts."""
-        put = operator.setitem if type(self).put is Shape.put else self.put  # the first is faster
-        deque(map(put, parts, names, children), maxlen=0)
-
-    def remove(self, part: Any, name: Any) -> None:
-        """Remove one named field."""
-        del part[name]
-
-    def splice(self, part: Any, start: int, stop: int, children: list[Any]) -> None:
-        """Replace a range of a sequence."""
-        part[start:stop] = children
+        """Replace one child in each of the parts. In a sequence, a name is an index."""
+        raise NotImplementedError
 
 
-class _Dict(Shape):
-    has_names = True
+class Items(Shape):
+    """The items of a list or a bytearray."""
 
-    def copy(self, parts: list[Any]) -> list[Any]:
-        return list(map(dict.copy, parts))
+    def __init__(self, base: Any) -> None:
+        self._base: Final = base
+
+    def read(self, parts: list[Any]) -> Columns:
+        """See `Shape`."""
+        is_exact = type(parts[0]) is self._base  # the built-in functions are then faster
+        sizes = [*map(len if is_exact else self._base.__len__, parts)]
+        return sizes, [], [*flatten(parts if is_exact else map(self._base.__iter__, parts))]
+
+    def fields(self, part: Any) -> list[Any]:
+        """See `Shape`."""
+        return [*self._items(part)]
+
+    def put_all(self, parts: Iterable[Any], names: Iterable[Any], children: list[Any]) -> None:
+        """See `Shape`."""
+        run(map(self._base.__setitem__, parts, names, children))
+
+    def _items(self, part: Any) -> Lazy:
+        return flatten(map(self._base.__iter__, [part]))
+
+    def can_splice(self, part: Any, items: list[Any]) -> Lazy:
+        """Check that the part still has these items. Further ones at its end do no harm."""
+        is_long_enough = map(le, [len(items)], map(self._base.__len__, [part]))
+        return chain(is_long_enough, map(is_, self._items(part), items))
+
+    def splice(self, part: Any, span: slice, children: list[Any]) -> Lazy:
+        """Replace a range of items."""
+        return _calls((self._base.__setitem__, part, span, children))
 
 
-class _Container(Shape):
-    """Any other sequence, such as a subclass of `list`."""
+class DequeItems(Items):
+    """A deque has no slices, so all its items are replaced."""
 
-    def copy(self, parts: list[Any]) -> list[Any]:
-        if any(getattr(part, "__dict__", None) for part in parts):  # they may depend on its items
-            raise uncopyable(type(parts[0]), "a container that has attributes")
-        return list(map(copy.copy, parts))
+    def splice(self, part: Any, span: slice, children: list[Any]) -> Lazy:
+        """See `Items`."""
+        items: list[Any] = []
+        return _calls(
+            (items.extend, self._items(part)),
+            (setitem, items, span, children),
+            (deque.clear, part),
+            (deque.extend, part, items),
+        )
 
-
-class _Deque(_Container):
-    def splice(self, part: Any, start: int, stop: int, children: list[Any]) -> None:
-        items = list(part)
-        items[start:stop] = children
-        part.clear()
-        part.extend(items)
-
-
-class _Mapping(_Container):
-    has_names = True
-
-    def views(self, parts: list[Any]) -> list[Any]:
-        return [dict(part.items()) for part in parts]
+    def can_splice(self, part: Any, items: list[Any]) -> Lazy:
+        """See `Items`. With further items, a bounded deque could drop one that the block adds."""
+        if part.maxlen is None:
+            return super().can_splice(part, items)
+        has_same_size = map(eq, [len(items)], map(deque.__len__, [part]))
+        return chain(has_same_size, super().can_splice(part, items))
 
 
-class _Set(_Container):
-    has_names = True
+class Named(Shape):
+    """Fields that have names."""
+
+    def fields(self, part: Any) -> dict[Any, Any]:
+        """See `Shape`."""
+        raise NotImplementedError
+
+    def holds(self, part: Any, name: Any, child: Any) -> Lazy:
+        """Check that the field has this child, which can be `MISSING`."""
+        raise NotImplementedError
+
+    def put(self, part: Any, name: Any, child: Any) -> Lazy:
+        """Set one field."""
+        raise NotImplementedError
+
+    def remove(self, part: Any, name: Any) -> Lazy:
+        """Remove one field."""
+        raise NotImplementedError
+
+    def move_to_end(self, part: Any, names: list[Any]) -> Lazy:  # noqa: ARG002 - for subclasses
+        """Change the order of the fields, if they have one."""
+        return iter(())
+
+    def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:
+        """Replace all fields of a part that `has_keys`, and so hash their names again."""
+        raise NotImplementedError
+
+
+class Entries(Named):
+    """The entries of a dict."""
+
+    has_keys = True
+
+    def __init__(self, base: Any) -> None:
+        self._base: Final = base
+
+    def read(self, parts: list[Any]) -> Columns:
+        """See `Shape`."""
+        is_exact = type(parts[0]) is self._base
+        sizes = [*map(len if is_exact else dict.__len__, parts)]
+        names = [*flatten(parts if is_exact else map(self._base.__iter__, parts))]
+        return sizes, names, [*flatten(map(self._base.values, parts))]
+
+    def children(self, parts: list[Any]) -> list[Any]:
+        """See `Shape`."""
+        return [*flatten(map(self._base.values, parts))]
+
+    def fields(self, part: Any) -> dict[Any, Any]:
+        """See `Shape`."""
+        return part.copy() if type(part) is dict else dict(self._base.items(part))
+
+    def put_all(self, parts: Iterable[Any], names: Iterable[Any], children: list[Any]) -> None:
+        """See `Shape`."""
+        run(map(self._base.__setitem__, parts, names, children))
+
+    def holds(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`."""
+        return _returns(child, dict.get, part, name, MISSING)
+
+    def put(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`."""
+        return _calls((self._base.__setitem__, part, name, child))
+
+    def remove(self, part: Any, name: Any) -> Lazy:
+        """See `Named`."""
+        return _calls((self._base.pop, part, name, None))
+
+    def move_to_end(self, part: Any, names: list[Any]) -> Lazy:
+        """See `Named`. Other code may have removed some of the names."""
+        present: list[Any] = []
+        find = _calls((present.extend, filter(functools.partial(dict.__contains__, part), names)))
+        if self._base is OrderedDict:
+            return chain(find, map(OrderedDict.move_to_end, repeat(part), present))
+        children = map(dict.pop, repeat(part), present)
+        return chain(find, map(dict.__setitem__, repeat(part), present, children))
+
+    def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:
+        """See `Named`."""
+        put_all = map(self._base.__setitem__, repeat(part), names, children)
+        run(chain(_calls((self._base.clear, part)), put_all))
+
+
+class Members(Named):
+    """The items of a set. Each is its own name and child, so its replacement is a change."""
+
     is_ordered = False
+    has_keys = True
 
-    def views(self, parts: list[Any]) -> list[Any]:
-        return list(map(dict.fromkeys, parts))
+    def read(self, parts: list[Any]) -> Columns:
+        """See `Shape`."""
+        items = [*flatten(map(set.__iter__, parts))]
+        return [*map(set.__len__, parts)], items, items
 
-    def put(self, part: Any, name: Any, child: Any) -> None:  # noqa: ARG002 - it is None
-        part.add(name)
+    def fields(self, part: Any) -> dict[Any, Any]:
+        """See `Shape`."""
+        items = [*flatten(map(set.__iter__, [part]))]
+        return dict(zip(items, items, strict=True))
 
-    def remove(self, part: Any, name: Any) -> None:
-        part.discard(name)
+    def put_all(self, parts: Iterable[Any], names: Iterable[Any], children: list[Any]) -> None:
+        """Do nothing, because the children are the names, which `refill` replaces."""
+
+    def holds(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`."""
+        return _returns(child is not MISSING, set.__contains__, part, name)
+
+    def put(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`."""
+        return _calls((set.discard, part, name), (set.add, part, child))
+
+    def remove(self, part: Any, name: Any) -> Lazy:
+        """See `Named`."""
+        return _calls((set.discard, part, name))
+
+    def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:  # noqa: ARG002 - the same
+        """See `Named`."""
+        run(_calls((set.clear, part), (set.update, part, names)))
 
 
-class _Struct(Shape):
-    has_names = True
-    is_ordered = False
+class Attributes(Named):
+    """What the objects of one class have in their `__dict__` and their slots."""
 
-    def copy(self, parts: list[Any]) -> list[Any]:
-        return list(map(copy.copy, parts))
-
-    def views(self, parts: list[Any]) -> list[Any]:
-        return list(map(msgspec.structs.asdict, parts))
-
-    def put(self, part: Any, name: Any, child: Any) -> None:
-        msgspec.structs.force_setattr(part, name, child)
-
-
-class _Record(Shape):
-    """An instance of a class that is written in Python, such as a dataclass or a Pydantic model.
-
-    None of its own code runs. Its validators and properties have already run in the block.
-    """
-
-    has_names = True
     is_ordered = False
 
     def __init__(self, kind: Any) -> None:
-        self._kind: Final = kind
-        self._has_dict: Final = kind.__dictoffset__ != 0
-        self._slots: Final = {
+        self.has_dict: Final[bool] = kind.__dictoffset__ != 0
+        self.slots: Final[dict[str, Any]] = {
             name: member
-            for base in kind.__mro__
+            for base in reversed(kind.__mro__)
+            if "__slots__" in vars(base) or base is defaultdict
             for name, member in vars(base).items()
-            if type(member) is types.MemberDescriptorType and name != "__dict__"
+            if type(member) is types.MemberDescriptorType
         }
+        self.cached_properties: Final[dict[str, Any]] = {
+            name: member.func
+            for base in reversed(kind.__mro__)
+            for name, member in vars(base).items()
+            if issubclass(type(member), functools.cached_property)
+        }
+        """The function of each, by its name."""
 
-    def copy(self, parts: list[Any]) -> list[Any]:
-        clones = [self._kind.__new__(self._kind) for _ in parts]
-        for clone, fields in zip(clones, self.views(parts), strict=True):
-            for name, child in fields.items():
-                self.put(clone, name, child)
-        return clones
-
-    def views(self, parts: list[Any]) -> list[Any]:
-        views: list[dict[str, Any]] = [
-            vars(part).copy() if self._has_dict else {} for part in parts
-        ]
-        for name, slot in self._slots.items():
+    def _views(self, parts: list[Any]) -> list[dict[str, Any]]:
+        """Return each part's attributes as a dict, which may be the part's own."""
+        if not self.slots:
+            return [*map(vars, parts)]
+        views = [*map(dict.copy, map(vars, parts))] if self.has_dict else [{} for _ in parts]
+        for name, slot in self.slots.items():
             for view, part in zip(views, parts, strict=True):
                 try:  # noqa: SIM105 - `suppress` would take most of the time
                     view[name] = slot.__get__(part)
@@ -171,84 +277,88 @@ class _Record(Shape):
                     pass
         return views
 
-    def put(self, part: Any, name: Any, child: Any) -> None:
-        if name in self._slots:
-            self._slots[name].__set__(part, child)
+    def read(self, parts: list[Any]) -> Columns:
+        """See `Shape`."""
+        views = self._views(parts)
+        return [*map(len, views)], [*flatten(views)], [*flatten(map(dict.values, views))]
+
+    def children(self, parts: list[Any]) -> list[Any]:
+        """See `Shape`."""
+        return [*flatten(map(dict.values, self._views(parts)))]
+
+    def fields(self, part: Any) -> dict[Any, Any]:
+        """See `Shape`."""
+        return dict.copy(self._views([part])[0])
+
+    def copy_to(self, clones: list[Any], parts: list[Any]) -> None:
+        """Give new objects the attributes of the parts."""
+        if self.has_dict:
+            run(map(dict.update, map(vars, clones), map(vars, parts)))
+        for slot in self.slots.values():
+            for clone, part in zip(clones, parts, strict=True):
+                try:  # noqa: SIM105 - as above
+                    slot.__set__(clone, slot.__get__(part))
+                except AttributeError:
+                    pass
+
+    def put_all(self, parts: Iterable[Any], names: Iterable[Any], children: list[Any]) -> None:
+        """See `Shape`."""
+        for part, name, child in zip(parts, names, children, strict=False):
+            if name in self.slots:
+                self.slots[name].__set__(part, child)
+            else:
+                dict.__setitem__(vars(part), name, child)
+
+    def holds(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`. An empty slot raises AttributeError, so it cannot be checked."""
+        if name not in self.slots:
+            return _returns(child, dict.get, vars(part), name, MISSING)
+        return iter(()) if child is MISSING else _returns(child, self.slots[name].__get__, part)
+
+    def put(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`."""
+        if name in self.slots:
+            return _calls((self.slots[name].__set__, part, child))
+        return _calls((dict.__setitem__, vars(part), name, child))
+
+    def remove(self, part: Any, name: Any) -> Lazy:
+        """See `Named`."""
+        if name in self.slots:
+            return _calls((self.slots[name].__delete__, part))
+        return _calls((dict.pop, vars(part), name, None))
+
+
+class StructAttributes(Attributes):
+    """msgspec must set a `Struct`'s fields itself, or the garbage collector would miss them."""
+
+    def __init__(self, kind: Any) -> None:
+        super().__init__(kind)
+        self.slots.clear()
+        self.slots.update({name: getattr(kind, name) for name in kind.__struct_fields__})
+
+    def _views(self, parts: list[Any]) -> list[dict[str, Any]]:
+        try:
+            views = [*map(msgspec.structs.asdict, parts)]
+        except AttributeError:  # a field was deleted
+            return super()._views(parts)
+        if self.has_dict:
+            run(map(dict.update, views, map(vars, parts)))
+        return views
+
+    def copy_to(self, clones: list[Any], parts: list[Any]) -> None:
+        """See `Attributes`. A new `Struct` already has its fields."""
+        if self.has_dict:
+            run(map(dict.update, map(vars, clones), map(vars, parts)))
+
+    def put_all(self, parts: Iterable[Any], names: Iterable[Any], children: list[Any]) -> None:
+        """See `Shape`."""
+        if self.has_dict:
+            run(flatten(map(self.put, parts, names, children)))
         else:
-            vars(part)[name] = child
+            run(map(msgspec.structs.force_setattr, parts, names, children))
 
-    def remove(self, part: Any, name: Any) -> None:
-        if name in self._slots:
-            self._slots[name].__delete__(part)
-        else:
-            del vars(part)[name]
-
-
-class _Opaque(Shape):
-    """An object whose state Python cannot see, such as a NumPy array."""
-
-    def copy(self, parts: list[Any]) -> list[Any]:
-        raise uncopyable(type(parts[0]), "whose changes it cannot find or undo")
-
-    def views(self, parts: list[Any]) -> list[Any]:
-        return [()] * len(parts)
-
-
-TUPLE: Final = Shape()
-"""A tuple cannot be filled later, so it is made from its children."""
-_OPAQUE: Final = _Opaque()
-_EXACT: Final = {dict: _Dict(), list: Shape()}
-_BY_BASE: Final = {
-    dict: _Mapping(),
-    list: _Container(),
-    bytearray: _Container(),
-    deque: _Deque(),
-    set: _Set(),
-    tuple: TUPLE,
-    msgspec.Struct: _Struct(),
-}
-
-
-def shape_of(kind: Any) -> Shape | None:
-    """Return the shape of a type's objects, or None if they are leaves."""
-    return _EXACT.get(kind) or _shape_of_other(kind)
-
-
-@functools.lru_cache(maxsize=_CACHED_TYPES)
-def _shape_of_other(kind: Any) -> Shape | None:
-    module = kind.__module__.partition(".")[0]
-    if kind is object or issubclass(kind, _CONSTANTS) or module in _SHARED_MODULES:
-        return None
-    for base, shape in _BY_BASE.items():
-        if issubclass(kind, base):
-            return shape
-    is_record = kind.__new__ in (object.__new__, types.SimpleNamespace.__new__)
-    # A date or a path never changes, but a program's own class may be hashed by an ID field.
-    if _is_hashed_by_value(kind) and (module in sys.stdlib_module_names or not is_record):
-        return None
-    # The copy's `__del__` could close what the original still uses.
-    return _Record(kind) if is_record and not hasattr(kind, "__del__") else _OPAQUE
-
-
-def _is_hashed_by_value(kind: Any) -> bool:
-    return kind.__hash__ not in (None, object.__hash__)
-
-
-def tuple_like(model: Any, items: list[Any]) -> Any:
-    """Return a tuple of the model's type with these items: the model itself, if it has them."""
-    return model if all(map(operator.is_, model, items)) else tuple.__new__(type(model), items)
-
-
-def require_constant(names: list[Any]) -> None:
-    """Raise TypeError for a dict's key or a set's item that a copy could not share."""
-    for kind in set(map(type, set(names))) - SCALARS:
-        if shape_of(kind) is not None and not _is_hashed_by_value(kind):
-            raise uncopyable(kind, "which is in a set, or is the key of a dict")
-
-
-def uncopyable(kind: type, reason: str) -> TypeError:
-    """Return the error for a value that a transaction refuses."""
-    return TypeError(
-        f"a transaction cannot copy a {kind.__module__}.{kind.__qualname__}, {reason}; keep it in"
-        " a key of its own, or use an `asyncio.Lock` in place of the transaction"
-    )
+    def put(self, part: Any, name: Any, child: Any) -> Lazy:
+        """See `Named`."""
+        if name in self.slots:
+            return _calls((msgspec.structs.force_setattr, part, name, child))
+        return super().put(part, name, child)

@@ -117,7 +117,7 @@ class Transaction[T]:
         return block
 
     def _end_from_thread(self, block: Block, error: BaseException | None) -> None:
-        block.draft = None
+        block.drop_copy()
         self._end(lambda: self._cache.loop.call_soon_threadsafe(block.end), error)
 
     def _end(self, end_block: Callable[[], object], error: BaseException | None) -> None:

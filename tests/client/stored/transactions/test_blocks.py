@@ -1,6 +1,7 @@
 """However a block of `transaction()` ends, its key has all of its changes or none."""
 
 import asyncio
+import pickle
 import threading
 import weakref
 from dataclasses import dataclass, field
@@ -305,6 +306,75 @@ class Order:
 @dataclass
 class Event:
     orders: list[Order] = field(default_factory=list)
+
+
+async def test_a_refused_block_gives_a_record_its_unknown_fields_back(used):
+    async with used(type=Event) as stored:
+        await stored.save()
+    used.sql("""UPDATE shard_state SET value = '{"orders":[{"seat":"A","note":1}]}'""")
+    async with used(type=Event) as stored:
+        async with stored.transaction() as event:  # the new record inherits the note
+            event.orders = [Order("A"), Order("Z")]
+        async with stored.transaction() as event:
+            del event.orders[1]
+        with pytest.raises(ValueError, match="seat"):
+            async with stored.transaction() as event:
+                event.orders[:] = [Order(None)]
+        async with stored.transaction() as event:
+            event.orders[0].seat = "C"
+    assert used.sql("SELECT value FROM shard_state") == [('{"orders":[{"seat":"C","note":1}]}',)]
+
+
+async def test_a_runtime_error_of_encode_refuses_the_block_unless_it_passes(used):
+    errors = []
+
+    def encode(value):
+        if value.get("bad") or (errors and errors.pop()):
+            raise RuntimeError("cannot encrypt")
+        return value
+
+    async with used(encode=encode, decode=dict) as stored:
+        stored.value["other"] = 1
+        with pytest.raises(ValueError, match="cannot encrypt"):
+            async with stored.transaction() as value:
+                value["bad"] = True
+        async with stored.transaction() as value:
+            value["good"] = True
+            errors.append("a thread has changed a dict")
+    assert used.sql("SELECT value FROM shard_state") == [('{"other":1,"good":true}',)]
+
+
+class Bare:
+    pass
+
+
+@pytest.mark.parametrize("is_in_thread", [False, True])
+async def test_a_block_that_raises_leaves_an_object_without_attributes_so(used, is_in_thread):
+    def fail(value):
+        value["bare"].paid = True
+        raise KeyError
+
+    def fail_in_thread():
+        with stored.transaction() as value:
+            fail(value)
+
+    options = {"encode": pickle.dumps, "decode": pickle.loads}
+    async with used(default=lambda: {"bare": Bare()}, **options) as stored:
+        with pytest.raises(KeyError):  # noqa: PT012
+            if is_in_thread:
+                await asyncio.to_thread(fail_in_thread)
+            async with stored.transaction() as value:
+                fail(value)
+        assert vars(stored.value["bare"]) == {}
+
+
+async def test_a_block_that_is_cancelled_during_its_save_keeps_its_changes(keys, store):
+    await count(keys)
+    store.is_down = True
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(add(keys), 0.5)
+    store.is_down = False
+    assert (await add(keys), store.values["k"]) == (1, {"count": 2})
 
 
 async def test_unknown_fields_stay_with_their_records(used):

@@ -1,199 +1,33 @@
 """Random edits of a transaction's copy have the same result as the same edits in place."""
 
-import array
-import asyncio
+import contextlib
 import copy
-import datetime as dt
-import decimal
-import enum
-import pathlib
+import functools
+import itertools
 import random
+import sys
 import threading
-import types
-import uuid
-from collections import Counter, OrderedDict, defaultdict, deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
 
-import attrs
-import msgspec
-import pydantic
 import pytest
 
-from shard_coordinator.stored.transactions import drafts
-from shard_coordinator.stored.transactions.drafts import ConflictError, Draft
+from shard_coordinator.stored.transactions import clones, commits
+from shard_coordinator.stored.transactions.copiers import BLANKS, copier_of
+from shard_coordinator.stored.transactions.drafts import Draft
+from shard_coordinator.stored.transactions.edits import ConflictError, make_all
+from shard_coordinator.stored.transactions.sealed import SEALED
+from tests.client.stored.transactions.random_values import (
+    TYPED_MAKERS,
+    Dataclass,
+    Editor,
+    Slotted,
+    Twin,
+    describe,
+    parts_of,
+)
 
 SEEDS = range(300)
-
-
-@dataclass
-class Dataclass:
-    a: Any = None
-    b: Any = None
-
-
-@dataclass(slots=True)
-class Slotted:
-    a: Any = None
-    b: Any = None
-
-
-class Struct(msgspec.Struct):
-    a: Any = None
-    b: Any = msgspec.UNSET
-
-
-class Model(pydantic.BaseModel, extra="allow"):
-    a: Any = None
-    b: Any = None
-
-
-@attrs.define
-class Attrs:
-    a: Any = None
-    b: Any = None
-
-
-class Entity:
-    """It can change, although it has a hash of its own."""
-
-    def __init__(self, a):
-        self.a, self.b = a, None
-
-    def __hash__(self):
-        return 0
-
-
-@dataclass(frozen=True)
-class Frozen:
-    a: Any = None
-    b: Any = None
-
-
-class FrozenStruct(msgspec.Struct, frozen=True):
-    a: Any = None
-    b: Any = None
-
-
-class Pair(NamedTuple):
-    a: Any
-    b: Any = 0
-
-
-State = enum.Enum("State", "OPEN PAID")
-RECORDS = (Dataclass, Slotted, Struct, Model, Attrs, Entity, types.SimpleNamespace)
-FROZEN = (Frozen, FrozenStruct)
-PLAIN_LEAVES = [0, 1, True, False, 1.0, 0.0, -0.0, None, "", "a", 10**20]
-TYPED_LEAVES = [State.OPEN, dt.date.min, decimal.Decimal(1), uuid.UUID(int=1), frozenset("a")]
-PLAIN_MAKERS = [lambda items: dict(zip("abcd", items, strict=False)), list]
-TYPED_MAKERS = [
-    *(lambda items, kind=kind: kind(a=items[0]) for kind in (*RECORDS, *FROZEN, Pair)),
-    lambda items: OrderedDict(enumerate(items)),
-    lambda items: defaultdict(list, a=items),
-    lambda items: deque(items, 4),
-    lambda items: set(range(len(items))),
-    tuple,
-]
-
-
-def children_of(part):
-    """Return pairs of a name and a child, or None for a leaf."""
-    if isinstance(part, dict):
-        return list(part.items())
-    if isinstance(part, list | deque | tuple):
-        return list(enumerate(part))
-    if isinstance(part, set):
-        return [(item, None) for item in sorted(part)]
-    if isinstance(part, RECORDS + FROZEN):
-        return [(name, getattr(part, name)) for name in "abc" if hasattr(part, name)]
-    return None
-
-
-def parts_of(value, found=None):
-    found = {} if found is None else found
-    if id(value) not in found and (children := children_of(value)) is not None:
-        found[id(value)] = value
-        for _, child in children:
-            parts_of(child, found)
-    return list(found.values())
-
-
-def describe(value, labels, seen=None):
-    """Return the value's types and contents, and which of the labelled parts is where."""
-    seen = {} if seen is None else seen
-    if (children := children_of(value)) is None:
-        return repr(value)
-    label = None
-    if not isinstance(value, tuple):
-        if id(value) in seen:
-            return seen[id(value)]
-        seen[id(value)], label = len(seen), labels.get(id(value))
-    assigned = sorted(value.model_fields_set) if isinstance(value, Model) else None
-    contents = [(name, describe(child, labels, seen)) for name, child in children]
-    return type(value), label, assigned, contents
-
-
-class Editor:
-    """Two editors with one seed make equal values, and the same edits of equal values."""
-
-    def __init__(self, seed, is_typed):
-        self.random = random.Random(seed)
-        self.leaves = PLAIN_LEAVES + TYPED_LEAVES * is_typed
-        self.makers = PLAIN_MAKERS * 3 + TYPED_MAKERS * is_typed
-
-    def new(self, depth, parts=()):
-        draw = self.random.random()
-        if parts and draw < 0.25:  # this moves or shares a part, and can make a cycle
-            return self.random.choice(parts)
-        if depth == 0 or draw > 0.75:
-            return self.random.choice(self.leaves)
-        items = [self.new(depth - 1, parts) for _ in range(self.random.randint(1, 4))]
-        return self.random.choice(self.makers)(items)
-
-    def value(self):
-        value = {"a": self.new(4), "b": [self.new(3)]}
-        self.edit(value)
-        return value
-
-    def edit(self, value):
-        taken = []  # a part that has left the value can still be changed, and come back
-        for _ in range(self.random.randint(1, 6)):
-            taken = parts_of([value, *taken])[1:]
-            self.edit_part(self.random.choice(taken), self.new(2, taken))
-
-    def edit_part(self, part, child):
-        choose, kind = self.random.choice, self.random.randrange(5)
-        if isinstance(part, set):
-            part ^= {choose(range(6))}
-        elif isinstance(part, RECORDS):
-            setattr(part, choose("abc" if isinstance(part, Model | Entity) else "ab"), child)
-        elif isinstance(part, dict):
-            name = choose([*part, "e", "f"])
-            if kind == 0:
-                part.pop(name, None)
-            else:
-                part[name] = part.pop(name, child) if kind == 1 else child
-        elif isinstance(part, list | deque):
-            if kind == 0 or not part:
-                part.append(child)
-            elif kind == 1:
-                part.reverse()
-            elif kind == 2:
-                del part[choose(range(len(part)))]
-            else:
-                part[choose(range(len(part)))] = child
-
-
-class Twin:
-    """A random value, in which each part has a label from the start."""
-
-    def __init__(self, seed, is_typed):
-        self.value = Editor(seed, is_typed).value()
-        self.parts = parts_of(self.value)
-        self.labels = {id(part): number for number, part in enumerate(self.parts)}
-
-    def describe(self):
-        return describe(self.value, self.labels)
 
 
 def accept(_value):
@@ -205,29 +39,60 @@ def refuse(_value):
 
 
 @pytest.fixture(params=["plain", "typed"])
-def is_typed(request, monkeypatch):
-    monkeypatch.setattr(drafts, "_BATCH_PARTS", 2)
-    return request.param == "typed"
+def makers(request, monkeypatch):
+    monkeypatch.setattr(clones, "_BATCH_PARTS", 2)
+    return TYPED_MAKERS if request.param == "typed" else []
 
 
-def test_edits_of_the_copy_are_hidden_and_then_equal_the_same_edits_in_place(is_typed):
+def test_each_type_that_is_copied_has_a_generator():
+    parts = [part for make in TYPED_MAKERS for part in parts_of(make([1]))]
+    copiers = [copier for part in parts if (copier := copier_of(type(part))) is not None]
+    assert {copier.base for copier in copiers if copier.sealed is None} == BLANKS.keys()
+    assert {copier.sealed for copier in copiers} - {None} == set(SEALED.values())
+
+
+@pytest.mark.parametrize("make", TYPED_MAKERS, ids=itertools.count())
+def test_a_change_inside_each_type_is_hidden_and_then_reaches_the_original(make):
+    inner = ["first"]
+    shared = [make([inner]), inner]
+    before, draft = describe(shared, {}), Draft(shared)
+    assert describe(draft.value, {}) == before
+    draft.value[1].append("block")
+    edited = describe(draft.value, {})
+    assert describe(shared, {}) == before
+    draft.apply(shared, accept)
+    assert (describe(shared, {}), inner) == (edited, ["first", "block"])
+
+
+def test_edits_of_the_copy_are_hidden_and_then_equal_the_same_edits_in_place(makers):
     for seed in SEEDS:
-        shared, direct = Twin(seed, is_typed), Twin(seed, is_typed)
+        shared, direct = Twin(seed, makers), Twin(seed, makers)
         draft = Draft(shared.value)
         assert describe(draft.value, {}) == describe(direct.value, {}), seed
-        Editor(-seed, is_typed).edit(draft.value)
+        Editor(-seed, makers).edit(draft.value)
         assert shared.describe() == direct.describe(), seed
-        Editor(-seed, is_typed).edit(direct.value)
+        Editor(-seed, makers).edit(direct.value)
         dead_copy = draft.apply(shared.value, accept)
         assert shared.describe() == direct.describe(), seed
         assert not dead_copy.is_changed(shared.value), seed
 
 
-def test_refused_edits_leave_no_trace(is_typed):
+def test_a_block_that_raises_leaves_only_the_edits_of_others(makers):
     for seed in SEEDS:
-        shared = Twin(seed, is_typed)
+        shared, direct = Twin(seed, makers), Twin(seed, makers)
+        draft = Draft(shared.value)
+        Editor(-seed, makers).edit(draft.value)
+        for value in (shared.value, direct.value):
+            Editor(f"other{seed}", makers).edit(value)
+        draft.discard()
+        assert shared.describe() == direct.describe(), seed
+
+
+def test_refused_edits_leave_no_trace(makers):
+    for seed in SEEDS:
+        shared = Twin(seed, makers)
         before, draft = shared.describe(), Draft(shared.value)
-        Editor(-seed, is_typed).edit(draft.value)
+        Editor(-seed, makers).edit(draft.value)
         draft.value["changed"] = True
         edited = describe(draft.value, shared.labels)
         with pytest.raises(OSError):  # noqa: PT011
@@ -235,14 +100,14 @@ def test_refused_edits_leave_no_trace(is_typed):
         assert (shared.describe(), describe(draft.value, shared.labels)) == (before, edited), seed
 
 
-def test_beside_other_edits_either_both_stay_or_only_those(is_typed):
+def test_beside_other_edits_either_both_stay_or_only_those(makers):
     """After its random edits, each side adds a mark to one list."""
     outcomes = Counter()
     for seed in SEEDS:
-        shared, chooser = Twin(seed, is_typed), random.Random(seed)
+        shared, chooser = Twin(seed, makers), random.Random(seed)
         draft = Draft(shared.value)
         for value, mark in ((draft.value, "block"), (shared.value, "other")):
-            Editor(f"{mark}{seed}", is_typed).edit(value)
+            Editor(f"{mark}{seed}", makers).edit(value)
             lists = [part for part in parts_of(value) if type(part) is list]
             chooser.choice(lists).append(mark) if lists else value.update({mark: mark})
         before = shared.describe()
@@ -270,7 +135,18 @@ def test_beside_other_edits_either_both_stay_or_only_those(is_typed):
         ("v['list'].clear()", "v['list'][0]['n'] = 2", "a record"),
         ("del v['list']", "v['list'][0]['n'] = 2", "a record"),
         ("v['dict']['l'] = v.pop('list')", "v['list'][0]['d'] = v.pop('dict')", "a record"),
+        ("v['dict']['l'], v['list'] = v['list'], []", "v['list'].append(2)", "has moved"),
+        ("v['list'].append(2)", "v['dict']['l'], v['list'] = v['list'], []", "has moved"),
+        ("v['dict']['l'], v['list'] = [*v['list']], []", "v['list'][0]['n'] = 2", "has moved"),
+        ("v['list'][0]['n'] = 2", "v['dict']['l'] = [*v.pop('list')]", "has moved"),
+        ("v['list'].append(v['rows'].pop())", "v['rows'][0].append(2)", "has moved"),
+        ("v['rows'][0].append(2)", "v['list'].append(v['rows'].pop())", "has moved"),
+        ("v['set'].remove(1); v['set'].add(1.0)", "v['set'].remove(1)", "the field 1"),
         ("v['n'] += 1", "v['m'] = 1", None),
+        ("v['dict']['l'] = v.pop('list')", "v['rows'][0].append(2)", None),
+        ("v['alias'] = None", "v['rows'][0].append(2)", None),
+        ("v['rows'].insert(0, [])", "v['rows'][0].append(2)", None),
+        ("v['list'] = [*v['list']]", "v['list'][0]['n'] = 2", None),
         ("v['set'].add(2)", "v['set'].add(3)", None),
         ("v['dict']['a'] = 1", "del v['dict']['b']", None),
         ("v['list'][0]['n'] = 2", "v['list'].insert(1, 0)", None),
@@ -279,7 +155,9 @@ def test_beside_other_edits_either_both_stay_or_only_those(is_typed):
     ],
 )
 def test_changes_conflict_only_if_one_would_erase_the_other(block, other, conflict):
-    shared = {"n": 1, "set": {1}, "list": [{"n": 1}], "dict": {"b": 1}}
+    shared = {"n": 1, "set": {1}, "list": [{"n": 1}], "dict": {"b": 1}, "rows": [[1]]}
+    if "alias" in block:
+        shared["alias"] = shared["rows"][0]
     expected, draft = copy.deepcopy(shared), Draft(shared)
     for code, value in ((block, draft.value), (other, shared), (other, expected)):
         exec(code, {"v": value})  # noqa: S102
@@ -292,56 +170,142 @@ def test_changes_conflict_only_if_one_would_erase_the_other(block, other, confli
     assert shared == expected
 
 
-def test_a_threads_append_during_the_commit_stays():
-    class Late(dict):
-        def __setitem__(self, name, child):
-            super().__setitem__(name, child)
-            if self is shared:
-                self["list"].append("thread")
+def test_a_replacement_of_the_value_does_not_take_anothers_item_along():
+    shared = {"items": [10], "orders": []}
+    draft = Draft(shared)
+    draft.value = {"items": [], "orders": [draft.value["items"]]}
+    shared["items"].append(99)
+    with pytest.raises(ConflictError, match="has moved"):
+        draft.apply(shared, accept)
 
-    shared = None
-    shared = Late(n=0, list=[])
+
+@pytest.fixture
+def before_writes(monkeypatch):
+    """A function in this list runs when a commit has found no conflict, as a thread can."""
+    functions = []
+
+    def make_late(writes):
+        functions.pop()()
+        make_all(writes)
+
+    monkeypatch.setattr(commits, "make_all", make_late)
+    return functions
+
+
+def test_a_threads_append_during_the_commit_stays(before_writes):
+    shared = {"n": 0, "list": []}
     draft = Draft(shared)
     draft.value["n"] = 1
     draft.value["list"].append("block")
+    before_writes.append(lambda: shared["list"].append("thread"))
     draft.apply(shared, accept)
     assert shared == {"n": 1, "list": ["block", "thread"]}
 
 
-class Cached(pydantic.BaseModel):
-    _index: dict = pydantic.PrivateAttr(default_factory=dict)
-    _lock: Any = pydantic.PrivateAttr(default_factory=threading.Lock)
+@pytest.mark.parametrize(
+    ("block", "thread"),
+    [
+        ("v['n'] += 1", "v['n'] += 1"),
+        ("v['new'] = 1", "v['new'] = 2"),
+        ("v['list'].remove(2)", "v['list'].insert(0, 0)"),
+        ("v['list'].append(4)", "v['list'].pop()"),
+        ("v['deque'].append(2)", "v['deque'].append(3)"),
+        ("v['set'].add(2)", "v['set'].add(2)"),
+        ("v['record'].a += 1", "v['record'].a += 1"),
+        ("v['slots'].a += 1", "v['slots'].a += 1"),
+        ("v['slots'].a += 1", "del v['slots'].a"),
+        ("v['list'] = v['list'][1:]", "v['list'].append(4)"),
+        ("v['order'] = [v.pop('list')]", "v['list'].append(4)"),
+        ("del v['record']", "v['record'].b.append(1)"),
+    ],
+)
+def test_a_threads_change_during_the_commit_is_not_erased(before_writes, block, thread):
+    shared = {"first": 0, "n": 1, "list": [1, 2, 3], "deque": deque([1], 2), "set": {1}}
+    shared |= {"record": Dataclass(1, []), "slots": Slotted(1)}
+    expected, draft = copy.deepcopy(shared), Draft(shared)
+    exec(f"v['first'] = 1; {block}", {"v": draft.value})  # noqa: S102
+    exec(thread, {"v": expected})  # noqa: S102
+    before_writes.append(lambda: exec(thread, {"v": shared}))  # noqa: S102
+    with pytest.raises(ConflictError):
+        draft.apply(shared, accept)
+    assert describe(shared, {}) == describe(expected, {})
 
 
-def test_private_attributes_are_copied_but_locks_and_constants_are_shared():
-    constants = [asyncio.Event(), msgspec.UNSET, pathlib.Path("a"), object(), len, Cached]
-    shared = [Cached(), *constants]
-    draft = Draft(shared)
-    draft.value[0]._index["a"] = 1
-    assert (shared[0]._index, draft.value[0]._lock) == ({}, shared[0]._lock)
-    assert list(map(id, draft.value[1:])) == list(map(id, constants))
-    draft.apply(shared, accept)
-    assert shared[0]._index == {"a": 1}
+def test_no_increment_of_a_real_thread_is_lost():
+    shared, increments, is_done = {"n": 0, "list": [{"n": 0}]}, Counter(), threading.Event()
+
+    def increment():
+        while not is_done.wait(1e-5):
+            shared["n"] += 1
+            increments["thread"] += 1
+
+    thread, interval_s = threading.Thread(target=increment), sys.getswitchinterval()
+    sys.setswitchinterval(1e-5)
+    thread.start()
+    try:
+        for _ in range(2000):
+            draft = Draft(shared)
+            draft.value["n"] += 1
+            with contextlib.suppress(ConflictError):
+                draft.apply(shared, accept)
+                increments["block"] += 1
+    finally:
+        is_done.set()
+        thread.join()
+        sys.setswitchinterval(interval_s)
+    assert shared["n"] == increments.total()
 
 
-@dataclass(eq=False)
-class Player:
-    cards: list = field(default_factory=list)
+@dataclass
+class Cart:
+    prices: dict = field(default_factory=lambda: {"a": 1})
+    note: str = ""
 
+    @functools.cached_property
+    def total(self):
+        return sum(self.prices.values()) + 0.5
 
-class Closing:
-    def __del__(self):
-        pass
+    @functools.cached_property
+    def names(self):
+        return sorted(self.prices)
 
-
-class Total(dict):
-    def __init__(self):
-        self.total = 0
+    def add(self, name):
+        self.prices[name] = 1
+        vars(self).pop("total", None)
+        vars(self).pop("names", None)
 
 
 @pytest.mark.parametrize(
-    "part", [array.array("i"), random.Random(0), {Player()}, {Player(): 1}, Closing(), Total()]
+    ("block", "other", "expected"),
+    [
+        ("c.note = f'{c.total} {c.names}'", "c.total, c.names", (1.5, ["a"])),
+        ("c.add('b')", "c.total, c.names", (2.5, ["a", "b"])),
+        ("c.total, c.names", "c.add('b')", (2.5, ["a", "b"])),
+        ("c.add('b'); c.total, c.names", "c.add('c'); c.total, c.names", (3.5, ["a", "b", "c"])),
+        ("v.clear()", "c.total", (1.5, ["a"])),
+        ("c.total", "v.clear()", (1.5, ["a"])),
+        ("c.total = 9; c.names.append('x')", "c.note = 'n'", (9, ["a", "x"])),
+        ("c.note = 'n'", "c.total = 9; c.names.append('x')", (9, ["a", "x"])),
+        ("c.total += 1", "c.total += 1", None),
+    ],
 )
-def test_a_part_whose_changes_could_not_be_undone_is_refused(part):
-    with pytest.raises(TypeError, match="a transaction cannot copy a "):
-        Draft({"deep": [part]})
+def test_a_cached_property_is_data_only_if_the_program_has_changed_it(block, other, expected):
+    cart = Cart()
+    shared = [cart]
+    draft = Draft(shared)
+    for code, value in ((block, draft.value), (other, shared)):
+        exec(code, {"v": value, "c": value[0]})  # noqa: S102
+    with pytest.raises(ConflictError) if expected is None else contextlib.nullcontext():
+        draft.apply(shared, accept)
+        assert (cart.total, cart.names) == expected
+
+
+def test_a_cached_property_that_the_block_has_reset_and_read_is_not_kept_as_it_was():
+    shared = Cart()
+    assert shared.total == 1.5
+    draft = Draft(shared)
+    draft.value.add("b")
+    assert draft.value.total == 2.5
+    shared.note = "other"
+    draft.apply(shared, accept)
+    assert shared.total == 2.5
