@@ -7,7 +7,7 @@ import asyncio
 
 import pytest
 
-from shard_coordinator import Misdirected
+from shard_coordinator import Executor, Misdirected, Switchboard
 from shard_coordinator.routing.receipts import ARRIVAL_S
 from shard_coordinator.testing import LocalCluster
 from tests.client.batch_fleet import batch_fleet
@@ -84,3 +84,30 @@ async def test_only_a_rejection_is_left_out_of_the_receipt(fleet, error, receipt
 async def test_a_batch_that_is_no_mapping_raises(fleet):
     with pytest.raises(TypeError, match="must map each key to its items, got list"):
         await fleet.executors["a"].receive(["here"], fleet.handler("a"))
+
+
+async def test_a_task_sends_to_shards_whose_state_loads_first_and_which_then_end():
+    saved = {}
+
+    async def open_inbox(shard):
+        await asyncio.sleep(0.5)
+        yield (inbox := [])
+        saved[shard.key] = inbox
+
+    async with LocalCluster(policy={"idle_shard_ttl_s": 2}) as cluster, cluster.router() as router:
+        executor = Executor(cluster.endpoints, namespace="test", name="a", state=open_inbox)
+
+        async def add(shard, message):
+            executor.state(shard).append(message)
+
+        @executor.task
+        async def send_once(shard):
+            if shard.key == "sender":
+                messages = {"sender": 0, "x": 1, "y": 2}
+                await Switchboard(executor, router).call_many(messages, add, pytest.fail)
+            await asyncio.Event().wait()
+
+        async with executor:
+            await router.lookup("sender")
+            await cluster.until(lambda: len(saved) == 3)
+    assert saved == {"sender": [0], "x": [1], "y": [2]}
