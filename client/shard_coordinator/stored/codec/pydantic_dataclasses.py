@@ -35,14 +35,15 @@ def adapter_of(kind: Any) -> Any:
 
 def dump(record: Any, only: AbstractSet[str] | None = None) -> Any:
     """Return Pydantic's JSON form of the record, with its fields by name."""
-    adapter = adapter_of(type(record))
+    kind: Any = type(record)
+    adapter = adapter_of(kind)
     return adapter.dump_python(record, mode="json", round_trip=True, by_alias=False, include=only)
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)
 def custom_fields(kind: Any) -> frozenset[str]:
     """Return the custom fields, which is all with a `model_serializer`. Other classes have none."""
-    if not (is_pydantic_class(kind) and dataclasses.is_dataclass(kind)):
+    if not (is_pydantic_class(kind) and hasattr(kind, "__dataclass_fields__")):
         return frozenset()
     node = adapter_of(kind).core_schema
     definitions = definitions_in(node)

@@ -28,7 +28,8 @@ _Seen = dict[tuple[type, bool], dict[int, Any]]
 
 def with_stand_ins(value: Any, levels: float = math.inf, *, in_pydantic: bool = False) -> Any:
     """Return what to give to msgspec, or to Pydantic. Usually that is the value itself."""
-    if not levels or (outline := outline_of(type(value))) is None:
+    kind: Any = type(value)
+    if not levels or (outline := outline_of(kind)) is None:
         return value
     if outline.is_record and not outline.custom_fields:  # a shortcut for small values
         for name, below in outline.fields:
@@ -97,7 +98,8 @@ def _columns(group: list[Any], outline: Outline, levels: float) -> list[tuple[li
 
 def _replaced(part: Any, levels: float, enclosing: set[int], *, in_pydantic: bool) -> Any:
     """Return the part itself if nothing in it needs a stand-in."""
-    if levels <= 0 or (outline := outline_of(type(part))) is None or id(part) in enclosing:
+    kind: Any = type(part)
+    if levels <= 0 or (outline := outline_of(kind)) is None or id(part) in enclosing:
         return part
     enclosing.add(id(part))
     if outline.is_record:
@@ -164,7 +166,7 @@ def _with_custom_fields(record: Any, custom_fields: frozenset[str]) -> Any:
 def _copy_with(record: Any, changes: dict[str, Any]) -> Any:
     """Run none of the class's code, which could validate the changes, or return the original."""
     if isinstance(record, msgspec.Struct):
-        copy = msgspec.Struct.__copy__(record)
+        copy = msgspec.Struct.__copy__(record)  # type: ignore[attr-defined]
     else:
         copy, state = object.__new__(type(record)), object.__getstate__(record)
         attributes, slots = state if isinstance(state, tuple) else (state, {})
