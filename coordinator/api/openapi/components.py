@@ -17,12 +17,16 @@ _PUBLISHED_NAMES: Final = {
     "CordonRequest": "OrderRequest",
     "ExecutorView": "ExecutorRecord",
     "HeadroomView": "RoomView",
+    "ParkRequest": "ReasonRequest",
     "PastOwner": "ShardThen",
     "PlanExecutorView": "SeatView",
     "RejectedExecutor": "NotThere",
 }
 """Schema names that differ from their class names. Generated clients name their types after the
 schemas, so a renamed class must be listed here."""
+_PUBLISHED_WITHIN_ANOTHER: Final = frozenset({"ReasonRequest"})
+"""Classes whose schema is that of a wider one. The park was released with this schema's name, and
+has gained options since. Another name would break code that uses a regenerated client."""
 _NUMBER_FORMATS: Final = {"integer": "int64", "number": "double"}
 """Without a format, generators choose 32 bits, which cannot hold an epoch."""
 
@@ -65,6 +69,7 @@ def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
     return {
         published_name(name): _publish(schema) | {"title": published_name(name)}
         for name, schema in sorted(schemas.items())
+        if name not in _PUBLISHED_WITHIN_ANOTHER
     }
 
 

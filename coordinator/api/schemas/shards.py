@@ -22,13 +22,13 @@ class PinRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
 
 
 class ParkRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
-    """Options for parking a shard."""
+    """The reason for an action. Only a park takes the other fields."""
 
     reason: Reason = ""
     expires_in_s: Lifetime | None = None
-    """End the park after this many seconds. A repeated park replaces the expiry."""
+    """Only for a park: end it after this many seconds. A repeated park replaces the expiry."""
     create: bool = False
-    """In an open namespace, also park a key that has no shard now. It becomes a temporary shard."""
+    """Only for a park, in an open namespace: create a missing key, as a temporary shard."""
 
 
 class MoveRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
