@@ -55,6 +55,7 @@ def saved(codec, value):
 @in_each_place
 def test_pydantic_serialises_its_dataclass(place):
     kind, around = place(Account)
+    assert b"hunter2" not in TypedJson(kind).encode(around(Account("4111", "hunter2")))
     value, typed = around(Account("4111", "hunter2", "https://a.example/")), TypedJson(kind)
     for codec in (typed, PlainJson(), TypedJson(dict[str, Any])):
         row = saved(codec, value if codec is typed else {"a": value})
