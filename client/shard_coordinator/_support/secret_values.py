@@ -1,4 +1,10 @@
-"""Keeps secrets from error trackers, which upload the `repr` of the variables in each frame."""
+"""Keeps secrets from error trackers, which upload the `repr` of the variables in each frame.
+
+The secrets are tokens, a client's private key, the passwords in a `SqlStore`'s URL, the proofs with
+which web workers identify themselves, and the environment that is passed to a new process.
+Libraries keep plain copies, so errors are raised without the frames of aiohttp, of a database
+driver's login, and of `subprocess`.
+"""
 
 import os
 import sys

@@ -4,6 +4,8 @@ gevent, eventlet and `truststore` replace that class, at any time. `pip-system-c
 every process. A context that was created earlier then fails other libraries' `isinstance` checks,
 and its setters recurse. One that `truststore` creates trusts the system's CAs beside those that it
 was given, and cannot serve clients without a certificate.
+
+A client without a CA file trusts the system's CAs, through `truststore` if that came first.
 """
 
 import ssl

@@ -1,6 +1,7 @@
 """Loads a client's CA file and certificate, and reloads them when they change.
 
-A context cannot forget a CA, so each change gives a new one. Files that do not load change nothing.
+A context cannot forget a CA, so each change gives a new one. Files that do not load change nothing,
+and are logged as `tls_files_kept`. Without a CA file, the system's or `SSL_CERT_FILE` is followed.
 
 A file that is cut between two certificates does load, and looks like one from which the second was
 removed. Three rules keep it from doing harm. Files are read only once their writer has paused, or

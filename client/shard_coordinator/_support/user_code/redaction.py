@@ -2,6 +2,15 @@
 
 Libraries quote URLs, headers and command lines in their errors, and anyone with a viewer token can
 read what the coordinator has. The error's cause must stay, and the executor's log has the rest.
+
+These parts become `***`, also in the descriptions of running work:
+
+- A URL's user, password, query and fragment, and path segments of 16 characters or more that are
+  not plain words.
+- Values with names such as `password`, `token`, `api_key`, `Authorization` and `Cookie`.
+- The arguments of a failed subprocess, the values that SQLAlchemy and Pydantic quote, and private
+  keys.
+- Other strings of 20 characters or more that look random, except UUIDs.
 """
 
 import re

@@ -40,7 +40,11 @@ def backup() -> None:
 @click.argument("file", type=_FILE)
 @click.option("--force", is_flag=True, help="Replace a file that is not a backup of this cluster.")
 async def save(session: Session, *, file: Path, force: bool) -> None:
-    """Save a consistent backup of all namespaces."""
+    """Save a consistent backup of all namespaces.
+
+    The file is replaced atomically, and gets mode 0600. It omits leases, cursors, events, the
+    results of drains and the cluster's members.
+    """
     if str(file) == "-":
         raise click.UsageError("a backup needs a file name; it cannot go to standard output")
     with _file_errors("write", file):
@@ -51,7 +55,12 @@ async def save(session: Session, *, file: Path, force: bool) -> None:
 @command(backup, "verify")
 @click.argument("file", type=_FILE)
 async def verify(session: Session, *, file: Path) -> None:
-    """Check a backup's checksum and show its contents. Needs no cluster."""
+    """Check a backup's checksum and show its contents. Needs no cluster.
+
+    A backup of version 1 is JSON lines. The first has `format`, `version`, `cluster_id`, `saved_at`
+    and `next_epoch`. Each further line is the `part` of one page of `GET /v1/backup`. The last has
+    the `sha256` of all bytes before it, which detects damage, but not deliberate changes.
+    """
     with _file_errors("read", file):
         _, summary = read_backup(file)
     _report(session, f"{file} is intact", summary)
@@ -87,7 +96,21 @@ async def restore(
 
     Policies are replaced. Shards, pins, parks, drains and cordons are added. The differences are
     listed first, and a terminal asks before destructive ones. Without a terminal, those need --yes
-    if executors run their namespace.
+    if executors run their namespace, unless it is a standby or still recovering. A restored pin
+    runs its shard even if no executor lists the key. Only a dry run compares the shards of a
+    recovering namespace that has over 10,000.
+
+    Nothing changes if the file is damaged, if a namespace exists with another kind or shard count,
+    or if a pin contradicts the saved policy. --replace removes such pins.
+
+    A restored drain begins again, and its result is `restored` where it would be `ok`. Loads count
+    as past measurements, and can be lost if the leader changes within two minutes. A recreated
+    shard shows epoch 0 until it is assigned. After an election, a restore can wait for half a
+    lease, until the leader knows which executors respond.
+
+    While a mass failure holds the shards of executors with on_lease_loss=continue, the cluster's
+    own backup keeps the present on_lease_loss, lease_ttl_s, heartbeat_interval_s and
+    mass_failure_*. Restore again afterwards to get their saved values.
     """
     context = click.get_current_context()
     sources = [c.get_parameter_source("namespace") for c in (context, context.find_root())]
@@ -162,7 +185,27 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
     """Import shards from CSV or JSON lines: key, and optionally executor, load and pinned.
 
     An unassigned shard goes to its executor. A running shard moves only if it is pinned. The file
-    `-` is standard input.
+    `-` is standard input, and a file may be gzipped. An empty cell changes nothing.
+
+    \b
+    key           Required. An open namespace creates a missing shard.
+    executor      The preferred owner of an unassigned shard.
+    load          In the unit of capacity. The first measurement replaces it.
+    pinned        true pins the shard to `executor`, and false unpins it.
+    pinned_to     Another executor to pin the shard to.
+    pin_reason    The reason for the pin.
+    pinned_until  The pin's expiry.
+    parked        true parks the shard. An import never unparks one.
+    park_reason   The reason for the park.
+    parked_until  The park's expiry. A park that has expired is skipped.
+
+    A CSV file may be as spreadsheets write it: separated by commas, semicolons, tabs or |, in UTF-8
+    or UTF-16, with title rows, and with local number formats that can be read in only one way.
+    Unknown columns and a `Total` row are skipped with a warning. Duplicate keys are an error, and
+    so are keys that a spreadsheet has rounded, such as 1.2E+11.
+
+    The whole file is checked first, also against max_shards, pools and ceilings. The wait for
+    executors counts from the namespace's latest import.
     """
     namespace, name = session.namespace, getattr(file, "name", "<stdin>")
     with _report_failure(session, "rows") as on_progress:
@@ -200,7 +243,9 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
 async def export(session: Session, *, file: Path) -> None:
     """Write all shards for `shard import`, to a file or standard output.
 
-    The format is CSV, unless -o or the file's extension is json or jsonl.
+    The format is CSV, unless -o or the file's extension is json or jsonl. Loads have 15 digits. In
+    CSV, an apostrophe precedes text that a spreadsheet would evaluate or convert, such as =A1, 007
+    or 1-2. Only `shard import` removes it. An export refuses to overwrite a backup.
     """
     records = await session.operator.export_shards(session.namespace)
     is_compressed = file.suffix.lower() == ".gz"

@@ -1,7 +1,20 @@
 """Chooses the folder of the `local://` node, so that all processes of a service get the same one.
 
 Their variables, hostname and view of the home folder can differ. Those therefore only say where to
-look for a journal and where to create one, and a folder that is in use comes first.
+look for a journal and where to create one, and a folder that is in use comes first. A client
+takes the first of these that applies:
+
+1. The folder in `SHARDCTL_LOCAL_DIR`.
+2. The folder that running clients of the same namespace use.
+3. An existing folder under `$XDG_STATE_HOME`, or if that is unset, under `~/.local/state`,
+   `/var/tmp` or the temporary folder.
+4. The folder of the user's other running node, if that was started without `SHARDCTL_LOCAL_DIR`.
+5. A new folder, in the first place of step 3 that the user can write. A home folder counts only if
+   the user owns it.
+
+A client that cannot see the folder of its namespace's running clients fails to start. If only some
+clients have `SHARDCTL_LOCAL_DIR`, they get separate nodes, and the later one logs
+`second_local_node`. Clients that share neither a network nor `/tmp` cannot notice each other.
 """
 
 import contextlib
