@@ -206,7 +206,7 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
 
     The whole file is checked first, also against max_shards, pools and ceilings. The wait for
     executors counts from the namespace's latest import.
-    """
+    """  # noqa: D301 - click needs the backspace to keep the table's lines
     namespace, name = session.namespace, getattr(file, "name", "<stdin>")
     with _report_failure(session, "rows") as on_progress:
         records, notes = shard_file.parse_shards(read_text(file, name), name)
