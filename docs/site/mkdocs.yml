@@ -114,7 +114,6 @@ nav:
       - docs/reference/configuration.md
       - docs/reference/metrics.md
       - docs/reference/operations.md
-      - docs/reference/cluster.md
       - docs/reference/local.md
       - docs/reference/limits.md
       - docs/reference/python.md
