@@ -64,7 +64,11 @@ _CREATE_ADVICE: Final = (
     body_bytes_max=LIST_BYTES,
 )
 async def declare(ctx: RequestContext[DeclareRequest]) -> web.Response:
-    """Create shards in an open namespace."""
+    """Create shards in an open namespace.
+
+    The leader first checks all keys and `max_shards`, and then commits 5,000 keys at a time. If an
+    election or another client's new shards end it halfway, some keys exist. It is safe to repeat.
+    """
     keys = await checked_keys(ctx.body.keys)
     namespace = ctx.namespace
 

@@ -101,9 +101,12 @@ class ShardView(Struct, frozen=True, kw_only=True):
     it is parked or otherwise unassigned, if its owner is silent, and without a leader."""
     failures: int  #: Consecutive failures of its task on the current owner.
     running_s: float | None  #: How long its task has run since the last of them; null without any.
-    oldest_job_s: float | None  #: The age of its oldest job, if its owner reports one.
-    child_error: str | None  #: An error in background work, beside which it keeps running.
-    last_error: ShardErrorView | None  #: The last error that this leader saw, even if it runs now.
+    oldest_job_s: float | None
+    """The age of its oldest job. An owner reports its 100 oldest shards, from an age of 1 s."""
+    child_error: str | None
+    """An error in background work, beside which it keeps running. An owner reports up to 32."""
+    last_error: ShardErrorView | None
+    """The last error that this leader saw, even if it runs now. It keeps those of 10,000 shards."""
     executor: str | None  #: The current owner.
     host: str | None  #: The owner's host.
     epoch: int  #: The fencing token. It increases each time the shard is assigned.
