@@ -235,7 +235,7 @@ async def test_a_failed_state_stops_the_task_first_and_both_start_again(style):
     assert log == ["load", "start", "end", "close"] * 2
 
 
-@pytest.mark.parametrize("who_saves", ["the store"])
+@pytest.mark.parametrize("who_saves", ["the store", "the task"])
 async def test_a_value_that_is_lost_is_loaded_again(who_saves):
     rows, seen = Rows(), []
     rows.save_error = FencedOut("someone has edited the row", epoch=1, highest=1)
