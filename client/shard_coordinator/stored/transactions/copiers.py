@@ -179,8 +179,11 @@ def _native_base(kind: Any) -> Any:
 
 
 def _is_native(kind: type) -> bool:
-    has_native_new = isinstance(vars(kind).get("__new__"), types.BuiltinFunctionType)
-    return has_native_new or bool(kind.__flags__ & _NATIVE_FLAGS)
+    return _has_native_new(kind) or bool(kind.__flags__ & _NATIVE_FLAGS)
+
+
+def _has_native_new(kind: type) -> bool:
+    return isinstance(vars(kind).get("__new__"), types.BuiltinFunctionType)
 
 
 def _is_native_value(base: Any) -> bool:
@@ -195,7 +198,7 @@ def _refusal_of(kind: Any, base: Any) -> str | None:
     if hasattr(kind, "__del__"):
         return "the copy's `__del__` could close what the original still uses"
     if base is object and kind.__new__ is not object.__new__ and constant_base(kind) is None:
-        if isinstance(kind.__new__, types.BuiltinFunctionType):
+        if any(map(_has_native_new, kind.__mro__[:-1])):
             return "only its own extension module can create it"
         if kind.__eq__ is object.__eq__:
             return "its `__new__` may return existing objects, to which a copy would not be equal"

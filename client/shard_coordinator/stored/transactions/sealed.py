@@ -132,6 +132,11 @@ SEALED: Final[dict[type, Sealed]] = {
         _rebuild_partial,
         is_reference=True,
     ),
+    type(functools.cache(len)): Sealed(
+        lambda cached: [cached.__wrapped__],
+        lambda cached, one: functools.lru_cache(**cached.cache_parameters())(*one),
+        is_reference=True,
+    ),
     weakref.ref: Sealed(
         lambda reference: [weakref.ref.__call__(reference)], _rebuild_weak, is_reference=True
     ),

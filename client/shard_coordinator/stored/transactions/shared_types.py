@@ -29,6 +29,7 @@ _CONSTANT_FAMILIES: Final = {
     "msgspec": "UnsetType Raw",
     "numpy": "number bool_ character datetime64 dtype",
     "pandas": "Timestamp Timedelta Period Interval",
+    "pandas.api.typing": "NAType",
     "pydantic": "AnyUrl",
     "pydantic_core": "Url MultiHostUrl",
     "re": "Pattern Match",

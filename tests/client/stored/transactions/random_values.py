@@ -160,6 +160,7 @@ TARGETS = {
     types.MethodWrapperType: lambda method: method.__self__,
     types.FunctionType: lambda function: function(),
     functools.partial: lambda partial: partial.args[0],
+    type(functools.cache(len)): lambda cached: cached.__wrapped__.__self__,
     weakref.ref: lambda reference: reference(),
 }
 """How to follow each type of reference."""
@@ -197,6 +198,7 @@ TYPED_MAKERS = [
     with_reference(lambda owner: owner.append, list),
     with_reference(lambda owner: owner.__len__, list),
     with_reference(lambda owner: functools.partial(print, owner)),
+    with_reference(lambda owner: functools.cache(owner.method)),
     with_reference(closure),
     with_reference(weakref.ref),
 ]

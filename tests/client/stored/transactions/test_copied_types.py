@@ -108,6 +108,7 @@ NO_DATA = [
     *(threading.Lock(), threading.RLock(), asyncio.Event(), asyncio.Queue(), queue.Queue()),
     *(logging.getLogger(), contextvars.ContextVar("a"), len, accept, Bare, typing.Literal[1]),
     *(int | None, list[int], Mailer().send, functools.partial(accept, []), weakref.ref(Bare)),
+    functools.cache(accept),
 ]
 
 
