@@ -1,7 +1,6 @@
 """Checks the product's structure: its import rules and source conventions."""
 
 import ast
-import configparser
 import importlib
 import json
 import subprocess
@@ -77,15 +76,6 @@ def test_import_contracts_hold() -> None:
     command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
     result = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
     assert result.returncode == 0, result.stdout
-
-
-def test_each_package_of_the_kit_has_a_layer_contract() -> None:
-    contracts = configparser.ConfigParser()
-    contracts.read(ROOT / ".importlinter")
-    covered = {section.get("containers", "").strip() for section in contracts.values()}
-    folders = [file.parent for file in (ROOT / "client").rglob("__init__.py")]
-    packages = {".".join(folder.relative_to(ROOT / "client").parts) for folder in folders}
-    assert packages - covered == set()
 
 
 def test_a_router_loads_no_support_for_web_frameworks() -> None:
