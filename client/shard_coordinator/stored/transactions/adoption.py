@@ -28,7 +28,7 @@ class Adoption:
     def __init__(self, originals: Iterable[tuple[int, Any]]) -> None:
         self.writes: Final[list[Write]] = []
         """For the new parts that hold clones."""
-        self.with_keys: Final[list[tuple[Named, Any]]] = []
+        self.with_keys: Final[list[tuple[Shape, Any]]] = []
         """The dicts and sets that get a part as a key or an item."""
         self._originals: Final = iter(originals)
         self._adopted: Final[dict[int, Any]] = {}  # by the `id` of a clone or of a new part
@@ -39,7 +39,7 @@ class Adoption:
         if isinstance(edit, Splice):
             return Splice(edit.start, edit.stop, children)
         removed, names, _, moved = edit
-        if isinstance(shape, Named) and shape.has_keys and parts_among(removed + names + moved):
+        if shape.has_keys and parts_among(removed + names + moved):
             self.with_keys.append((shape, part))
             removed, names, moved = map(self.of_children, (removed, names, moved))
         return Update(removed, names, children, moved)
@@ -83,7 +83,7 @@ class Adoption:
         """Plan a write for a part that is no clone, if it holds one."""
         _, names, children = shape.read([part])
         new_names, new_children = names, self.of_children(children)
-        if isinstance(shape, Named) and shape.has_keys and parts_among(names):
+        if shape.has_keys and parts_among(names):
             self.with_keys.append((shape, part))
             new_names = self.of_children(names)
         if are_identical(children, new_children) and are_identical(names, new_names):

@@ -20,7 +20,7 @@ from shard_coordinator.stored.transactions.readings import (
     unseen,
 )
 from shard_coordinator.stored.transactions.sealed import Sealed, UncopyableError
-from shard_coordinator.stored.transactions.shapes import Named, Shape, flatten
+from shard_coordinator.stored.transactions.shapes import Shape, flatten
 
 _BATCH_PARTS: Final = 256  # in a batch that has changed, each part is compared by itself
 
@@ -206,7 +206,6 @@ class Clones:
         """Put clones in the place of keys. That comes last, because a hash can use any child."""
         for batch in reversed(self.with_keys):
             shape, given = batch.shape, batch.given
-            assert isinstance(shape, Named)  # noqa: S101
             keys = replaced(given.names, self.by_original)
             for clone, span in zip(batch.clones, given.spans(), strict=True):
                 shape.refill(clone, keys[span], given.children[span])

@@ -41,7 +41,7 @@ from shard_coordinator.stored.transactions.readings import (
     parts_only_in,
     replaced,
 )
-from shard_coordinator.stored.transactions.shapes import Attributes, Named, flatten
+from shard_coordinator.stored.transactions.shapes import Attributes, Shape, flatten
 
 
 class BlockChange(NamedTuple):
@@ -209,10 +209,9 @@ class Commit:
             raise
         return undo
 
-    def _containers_with_keys(self) -> dict[int, tuple[Named, Any]]:
+    def _containers_with_keys(self) -> dict[int, tuple[Shape, Any]]:
         found = {id(part): (shape, part) for shape, part in self._adoption.with_keys}
         for batch in self._clones.with_keys:
-            assert isinstance(batch.shape, Named)  # noqa: S101
             found |= {id(part): (batch.shape, part) for part in batch.originals}
         return found
 
@@ -247,7 +246,7 @@ def _undo(writes: list[Write]) -> None:
         write.undo()
 
 
-def _hash_again(containers: dict[int, tuple[Named, Any]]) -> None:
+def _hash_again(containers: dict[int, tuple[Shape, Any]]) -> None:
     """Repair the dicts and sets in which a write has changed the hash of a key."""
     for shape, part in containers.values():
         reading = Reading(shape, [part])

@@ -17,7 +17,7 @@ from collections import OrderedDict, defaultdict, deque
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import repeat
-from typing import Any, Final
+from typing import Any, Final, cast
 
 import msgspec
 
@@ -95,10 +95,16 @@ BLANKS: Final[dict[type, tuple[Blank, Shape | None]]] = {
     deque: (_new_deque, DequeItems(deque)),
     set: (_new_sequence, Members()),
     # These are constants, so only their subclasses are copied.
-    **dict.fromkeys([str, int, float, bytes, complex], (_new_scalar, None)),
-    **dict.fromkeys(
-        [decimal.Decimal, dt.date, dt.datetime, dt.time, dt.timedelta], (_new_reduced, None)
-    ),
+    str: (_new_scalar, None),
+    int: (_new_scalar, None),
+    float: (_new_scalar, None),
+    bytes: (_new_scalar, None),
+    complex: (_new_scalar, None),
+    decimal.Decimal: (_new_reduced, None),
+    dt.date: (_new_reduced, None),
+    dt.datetime: (_new_reduced, None),
+    dt.time: (_new_reduced, None),
+    dt.timedelta: (_new_reduced, None),
 }
 """For each native base that can be copied, how that is done, and the shape of its own fields."""
 
@@ -135,8 +141,7 @@ class Copier:
 
     def rebuild(self, part: Any, children: list[Any]) -> Any:
         """Return a sealed part like this one, with other children."""
-        assert self.sealed is not None  # noqa: S101
-        new = self.sealed.rebuild(part, children)
+        new = cast("Sealed", self.sealed).rebuild(part, children)
         if self.attributes is not None:
             self.attributes.copy_to([new], [part])
         return new

@@ -69,6 +69,10 @@ class Shape:
         """Replace one child in each of the parts. In a sequence, a name is an index."""
         raise NotImplementedError
 
+    def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:
+        """Replace all fields of a part that `has_keys`, and so hash their names again."""
+        raise NotImplementedError
+
 
 class Items(Shape):
     """The items of a list or a bytearray."""
@@ -147,10 +151,6 @@ class Named(Shape):
         """Change the order of the fields, if they have one."""
         return iter(())
 
-    def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:
-        """Replace all fields of a part that `has_keys`, and so hash their names again."""
-        raise NotImplementedError
-
 
 class Entries(Named):
     """The entries of a dict."""
@@ -201,7 +201,7 @@ class Entries(Named):
         return chain(find, map(dict.__setitem__, repeat(part), present, children))
 
     def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:
-        """See `Named`."""
+        """See `Shape`."""
         put_all = map(self._base.__setitem__, repeat(part), names, children)
         run(chain(_calls((self._base.clear, part)), put_all))
 
@@ -238,7 +238,7 @@ class Members(Named):
         return _calls((set.discard, part, name))
 
     def refill(self, part: Any, names: list[Any], children: list[Any]) -> None:  # noqa: ARG002 - the same
-        """See `Named`."""
+        """See `Shape`."""
         run(_calls((set.clear, part), (set.update, part, names)))
 
 
