@@ -147,9 +147,7 @@ class Copier:
         return new
 
 
-@functools.lru_cache(maxsize=_CACHED_TYPES)
-def copier_of(kind: Any) -> Copier | None:
-    """Return None if the type's objects are leaves."""
+def _new_copier(kind: Any) -> Copier | None:
     if is_shared(kind):
         return None
     base = _native_base(kind)
@@ -164,6 +162,10 @@ def copier_of(kind: Any) -> Copier | None:
     if contents is None and attributes is None:
         return None
     return Copier(base, contents, attributes, refusal=_refusal_of(kind, base))
+
+
+copier_of: Final[Callable[[Any], Copier | None]] = functools.lru_cache(_CACHED_TYPES)(_new_copier)
+"""Gets a type, and returns None if its objects are leaves."""
 
 
 def _attributes_of(kind: type) -> Attributes | None:

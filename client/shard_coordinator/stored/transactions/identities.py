@@ -34,7 +34,8 @@ _Finder = Callable[[Attributes, list[Any]], list[Any]]
 
 def keeping_identity(shape: Attributes, parts: list[Any], *, is_root: bool) -> list[Any]:
     """Return those of the records, which are all of one type, that a copy shares."""
-    if not (finders := _finders_of(type(parts[0]))):
+    kind: Any = type(parts[0])
+    if not (finders := _finders_of(kind)):
         return []
     if is_root and _without_dict_entries not in finders:
         # A whole value is there to be changed, even if it is still empty.
@@ -99,7 +100,7 @@ def _without_attributes(shape: Attributes, parts: list[Any]) -> list[Any]:
 
 
 def _named_constants(shape: Attributes, parts: list[Any]) -> list[Any]:
-    kind = type(parts[0])
+    kind: Any = type(parts[0])
     named = _with_upper_case_name(kind, parts)
     if kind.__reduce__ is not object.__reduce__:
         named += filter(_is_pickled_by_name, parts)
@@ -147,7 +148,7 @@ def _are_constant(objects: list[Any], depth_left: int) -> bool:
             return False
         if copier.sealed is not None and copier.attributes is None:
             children = [*flatten(map(copier.sealed.children, parts))]
-        elif copier.attributes is not None and _holding_constants in _finders_of(type(parts[0])):
+        elif copier.attributes is not None and _is_frozen(type(parts[0])):
             children = _contents(copier.attributes, parts)
         else:
             return False

@@ -104,11 +104,11 @@ def _rebuild_function(function: Any, children: list[Any]) -> Any:
 def _rebuild_partial(partial: Any, children: list[Any]) -> Any:
     positional_count = 1 + len(partial.args)
     keywords = dict(zip(partial.keywords, children[positional_count:], strict=True))
-    return functools.partial(*children[:positional_count], **keywords)
+    return functools.partial(children[0], *children[1:positional_count], **keywords)
 
 
 def _rebuild_weak(reference: Any, children: list[Any]) -> Any:
-    if type(reference) is not weakref.ref or reference.__callback__ is not None:
+    if reference.__callback__ is not None or type(reference) is not weakref.ref:
         raise UncopyableError(reference, "it has a callback, and points to a part of the value")
     return weakref.ref(children[0])
 

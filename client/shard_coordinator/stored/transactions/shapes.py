@@ -266,9 +266,9 @@ class Attributes(Named):
 
     def _views(self, parts: list[Any]) -> list[dict[str, Any]]:
         """Return each part's attributes as a dict, which may be the part's own."""
-        if not self.slots:
-            return [*map(vars, parts)]
-        views = [*map(dict.copy, map(vars, parts))] if self.has_dict else [{} for _ in parts]
+        views: list[Any] = [*map(vars, parts)] if self.has_dict else [{}] * len(parts)
+        if self.slots:
+            views = [*map(dict.copy, views)]
         for name, slot in self.slots.items():
             for view, part in zip(views, parts, strict=True):
                 try:  # noqa: SIM105 - `suppress` would take most of the time
