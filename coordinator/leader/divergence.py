@@ -10,6 +10,11 @@ The check runs in rounds:
 A node whose hash differs from that of a majority is *outvoted*. It gives up leadership and stops
 serving its own state. If it may have given wrong owners to clients, the leader starts a recovery,
 in which executors report the shards that they really run.
+
+Only nodes of one version compare hashes, because versions may encode a state differently. Without a
+majority, all nodes keep serving: none is known to be wrong. An outvoted node may have the only
+complete log, so it votes and can be elected, but then only transfers leadership. Each mismatch
+starts a snapshot, so that a node that was emptied for repair does not replay the faulty entry.
 """
 
 import asyncio

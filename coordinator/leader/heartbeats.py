@@ -2,6 +2,11 @@
 
 A heartbeat is acknowledged only after a quorum has confirmed this node's leadership, and the
 confirmation must start after the request arrived. A deposed leader thus cannot renew a lease.
+
+During bulk work, nearly every heartbeat lists its shards. A late one still renews its lease, but
+its loads are recorded only as often as for an executor at rest. If heartbeats wait even longer, the
+leader skips their lists and asks for them again. Lists are always read during a recovery, where
+they decide ownership.
 """
 
 import logging

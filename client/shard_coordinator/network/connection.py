@@ -1,4 +1,10 @@
-"""Sends API requests to a cluster, handling authentication, failover, retries and errors."""
+"""Sends API requests to a cluster, handling authentication, failover, retries and errors.
+
+A node that has had no leader for 3 s is left, and its read is repeated elsewhere. If a full leader
+closes the connection after its response, followers forward for a while, or each heartbeat would
+need a handshake. A request that the client can do without, such as a batch of lookups, is not
+retried if a proxy rejects it, because a proxy may allow only some routes or bodies.
+"""
 
 import asyncio
 import math

@@ -8,6 +8,9 @@ therefore add up to the process's total.
 
 An event loop that is blocked or throttled is busy for longer than it uses the CPU. The reported
 loads include that time, for the shards that held the loop.
+
+Every step of a request is timed, because sampling could miss a key with rare heavy requests.
+Reading the thread's CPU clock is a system call, so a step of under 1 ms is charged its duration.
 """
 
 import threading

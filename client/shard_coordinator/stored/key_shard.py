@@ -1,4 +1,8 @@
-"""The shard handle that a request gets, through which its blocks keep the request's key."""
+"""The shard handle that a request gets, through which its blocks keep the request's key.
+
+A dropped entry stays weakly reachable, so a block in any thread can revive its key. A new use
+shares the block's value once a load shows that the store has not changed.
+"""
 
 import contextlib
 from collections.abc import Iterator

@@ -3,6 +3,9 @@
 Patch releases of aiohttp rename these names, so the listener calls `check_internals` at start and
 uses a plain `HttpConnection` if the check fails. The node then works, but requests cost more CPU.
 It logs `aiohttp_unsupported`, and `shardctl cluster status -o wide` shows `has_fast_path` as false.
+
+To give a new release the fast path, add it to `TESTED_RELEASES` and the lock file, then run
+`tests/api` and `tests/hostile`. `pytest tests/api --public-aiohttp` tests the server without it.
 """
 
 import logging

@@ -4,6 +4,14 @@ Those objects are most of the cost of such a request. The fast path runs the rou
 and writes the response itself, but only a 200 or a 304. Wherever a method here returns None, the
 ordinary path (`Pipeline`) handles the request from the start, so errors are reported in one place.
 The exception is a relayed request with an unknown outcome, which must not be started again.
+
+These requests always take the ordinary path:
+
+- Those with a client certificate or a rate-limited token.
+- Those with percent-encoding (except a cursor's colon), `Origin`, `Expect`, or a body that did not
+  arrive with the header.
+- Those behind another request on their connection.
+- An unknown executor's heartbeat, which would otherwise need two leadership confirmations.
 """
 
 import logging

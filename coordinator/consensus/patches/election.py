@@ -1,4 +1,8 @@
-"""Patches that make a stale leader resign (`step-down`) and avoid futile elections (`pre-vote`)."""
+"""Patches that make a stale leader resign (`step-down`) and avoid futile elections (`pre-vote`).
+
+A node that grants a pre-vote delays its own, to avoid a split vote. It does so for only one round
+per peer, because a peer with a slow link keeps asking and never wins.
+"""
 
 from collections.abc import Mapping
 from typing import Final, NamedTuple

@@ -3,6 +3,10 @@
 A member list applies as soon as its entry is in the log, and stops applying if the entry is
 truncated. The last committed list is a journal note. It is sent with snapshots, which replace the
 entries that carried it.
+
+A member never receives the entry that removes it: with the longest log and no right to campaign, it
+could block elections. It is told after the commit, or by the rejection of its next hello. A removal
+must leave a connected, admitted majority, or it could not be committed.
 """
 
 from collections.abc import Iterable, Mapping

@@ -1,4 +1,10 @@
-"""Compare the setting `node.peers` with the members that a journal stores."""
+"""Compare the setting `node.peers` with the members that a journal stores.
+
+The setting defines the members only for a new or forced cluster, and for a journal without a list.
+Later it supplies addresses. An empty node takes the list from the admitted peers that reply to it.
+One that lists only itself has no peer to ask, and founds a cluster. With a journal, it exits once a
+majority of a cluster that counts it as a member has dialled it.
+"""
 
 from collections.abc import Collection, Mapping
 from typing import Final

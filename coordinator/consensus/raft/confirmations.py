@@ -1,6 +1,10 @@
 """Track callers waiting for a leadership confirmation, and call them back or time them out.
 
 Callbacks run after a step, so that their exceptions cannot disturb PySyncObj's tick.
+
+Callbacks normally get only a small part of each iteration of the event loop, so that writes stay
+fast. Once they are late, they get most of it. If executors are about to time out, the newest go
+first, or the leader would serve only abandoned requests.
 """
 
 import asyncio

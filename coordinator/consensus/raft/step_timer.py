@@ -2,6 +2,9 @@
 
 An idle node's CPU time depends on how often it wakes. An idle leader therefore wakes only to send
 heartbeats, and its followers only to respond. In every other state, a member ticks.
+
+Heartbeats do not slow down in an idle cluster, because followers would then need longer to notice a
+frozen leader.
 """
 
 import asyncio

@@ -10,6 +10,11 @@ from a current one. A `CommitRecord` describes the journal after a commit, and i
 
 The file *covers checkpoints*: it is synced with the first commit after each. Whenever the WAL holds
 an acknowledged commit, the record on disk is thus ahead of the main file, and shows the WAL's loss.
+
+A missing WAL need not be a loss, because SQLite removes it after a checkpoint. A journal without a
+clean stop and without a WAL therefore opens if it has reached the file's record. 0.5.0 never synced
+the file, so its record must match exactly. Earlier releases update neither record, and a trigger
+empties the table when they open the journal. Their journals are refused without a WAL.
 """
 
 import contextlib

@@ -1,4 +1,8 @@
-"""Notice that a file was deleted, moved or replaced. Writes to an open file still succeed."""
+"""Notice that a file was deleted, moved or replaced. Writes to an open file still succeed.
+
+A deleted journal is written again from the open files. One that was moved or replaced is only
+reported, because a second copy could later be started with outdated votes.
+"""
 
 import os
 from pathlib import Path

@@ -1,4 +1,9 @@
-"""Create, send, receive and install snapshots in short slices of work."""
+"""Create, send, receive and install snapshots in short slices of work.
+
+A fork would copy the memory that it touches, and could not be simulated. A newer snapshot does not
+cancel a transfer, and the leader retains more of its log for a slow receiver, which might otherwise
+never catch up.
+"""
 
 import logging
 from collections.abc import Callable, Generator, Iterator

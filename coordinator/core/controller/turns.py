@@ -1,4 +1,8 @@
-"""Orders the namespaces by the time at which the controller must next look at them."""
+"""Orders the namespaces by the time at which the controller must next look at them.
+
+A namespace with more work goes to the end of the queue, so it does not starve the others. Operator
+actions expire by the wall clock, so a step of that clock is noticed only in the next turn.
+"""
 
 from heapq import heappop, heappush
 from itertools import count

@@ -2,6 +2,9 @@
 
 `Room.obstacle` is the only such test. The controller and the planner use it to choose executors,
 and the rules use it again when a command is applied, so an outdated plan cannot break a limit.
+
+Its inputs are all replicated. That includes a shard's memory, because a dead owner cannot report it
+to a new leader.
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping

@@ -2,6 +2,8 @@
 
 Total load divided by the mark is only a lower bound: shards are indivisible, and the balancer
 accepts small gaps. Each fleet size is therefore tested by planning the moves that would follow.
+
+Before a leader's first pass, its advice is only that lower bound.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

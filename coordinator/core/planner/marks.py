@@ -2,6 +2,9 @@
 
 Only they give up shards, and only until they are at or below the low mark. The ordinary planners
 choose the moves.
+
+A move may take its target above the high mark if both executors end below the source's old
+utilisation. Otherwise, an overloaded fleet could not use a new executor fully.
 """
 
 from collections.abc import Callable, Iterable, Sequence

@@ -3,6 +3,8 @@
 The *potential* is the sum over executors of `(load - fair load)^2 / capacity`. A step's *gain* is
 the decrease of the potential, and its *score* is gain divided by cost. A step is *legal* if both
 executors end strictly between their previous utilisations, so it creates no new extreme.
+
+The cost depends only on the number of moves and on their load, even if some shards start slowly.
 """
 
 from bisect import bisect_left

@@ -9,6 +9,8 @@ A hot executor of the focus gives to the coldest of all, and a cold one takes fr
 all. Two other executors exchange shards only to make room for a heavy shard of a hot one.
 
 No move raises the utilisation of the hottest executor.
+
+An executor at a ceiling counts as closed, or it would look underused for ever.
 """
 
 from bisect import bisect_left, bisect_right

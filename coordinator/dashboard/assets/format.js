@@ -1,4 +1,7 @@
 // Formats numbers, times and names for display.
+//
+// An unknown value is never shown as zero. An invisible character is shown by its code, so that two
+// keys do not look alike.
 
 const NUMBER_MIN = 0.000001; // the mean load of an idle shard approaches 0, but never reaches it
 

@@ -1,4 +1,6 @@
 // Repeats one request. Each has its own poller, so a slow response delays no other data.
+//
+// After slow responses the pause grows, to spare the leader.
 
 const SOON_MS = 120; // coalesces the events of one commit into one request
 

@@ -1,4 +1,8 @@
 // Decides whether what the page shows is current, and says so in the header and on the cards.
+//
+// "Live" follows from the age of the readings, because a request that hangs reports no error. The
+// age counts from the request, plus `X-Leader-Contact-Seconds`. Older data is dimmed, and shows its
+// age.
 
 import { ApiError, PAGE_URL, UnreachableError } from "./api.js";
 import { shardctl } from "./commands.js";

@@ -2,6 +2,8 @@
 
 A callback can wait for I/O and then hold the GIL or block the loop, so limiting how many begin is
 not enough. Instead each one checks, whenever it resumes, whether the loop is late.
+
+A limit on running blocks could deadlock, and a heartbeat thread would wait for the GIL too.
 """
 
 import asyncio

@@ -6,6 +6,10 @@ key from moving, and is routed again when its shard stops.
 
 An exit with no other worker to take the keys is the exception. Routing a request again would only
 lead to a 503, so the queues then count as work, and the stop waits until they are empty.
+
+A request takes its slot first, and then its turn, which cannot be kept during a wait. A paused
+shard keeps its queue, so that its requests still have their order if the move is withdrawn. A
+forwarded request says how long it has waited, or `timeout_s` would begin again at each owner.
 """
 
 import asyncio

@@ -2,6 +2,10 @@
 
 A link is *silent* when a ping has had no response for a while. New requests then wait instead of
 entering it, and `repair` looks for the cause.
+
+The repair opens a second connection. It replaces the link only if that works while the first stays
+silent, because a busy worker would respond on both. A worker also keeps links to some workers of
+other machines, so that a fault shows without traffic.
 """
 
 import logging

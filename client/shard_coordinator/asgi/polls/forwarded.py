@@ -1,4 +1,8 @@
-"""Leaves the end of a forwarded poll to its owner, whose response may be on its way."""
+"""Leaves the end of a forwarded poll to its owner, whose response may be on its way.
+
+An exiting forwarder asks for the end with the request `Control.END_POLL`. A new kind of frame would
+make an older worker close the link, whereas it just rejects an unknown request.
+"""
 
 from typing import Final
 

@@ -1,6 +1,9 @@
 """Finds the layers that Starlette, FastAPI and Litestar put around a middleware.
 
 A forwarded request must pass through them in its owner: they route it, and handle its exceptions.
+
+Users' middleware must run once per request. The owner therefore enters the application at the top
+only if nothing but the framework's own layers is outside `ShardMiddleware`.
 """
 
 from collections.abc import Awaitable, Callable

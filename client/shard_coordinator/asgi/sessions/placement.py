@@ -1,4 +1,10 @@
-"""Chooses the worker of a `Sticky` session, and serves the sessions of this one."""
+"""Chooses the worker of a `Sticky` session, and serves the sessions of this one.
+
+An id's prefix is a digest of its worker's address, which contains the fingerprint of its key, so a
+replacement with the same name does not match. The digest is only looked up in the routing table, so
+a client cannot name any other address. A worker counts as gone only if a fresh, whole table lacks
+it. A failed link is not enough, because clients discard a session that is called unknown.
+"""
 
 import asyncio
 import contextlib

@@ -6,6 +6,9 @@ A handler that is receiving gets its disconnect before any send to its socket fa
 
 Queued messages arrive without a suspension, so each one waits for a turn on the event loop. That
 lets a stop begin in the middle of a `Backlog`, whose messages are therefore not held.
+
+Closing each socket after its own message would be simpler. But members would miss the last
+broadcasts, and be disconnected for as long as the slowest message takes.
 """
 
 import asyncio

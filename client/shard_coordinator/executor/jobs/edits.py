@@ -2,6 +2,10 @@
 
 That can take minutes: a job first ends its run, and a restart waits for all work of its shard. If
 the new schedule applied only from then on, it would skip the due times in between.
+
+A record does not name its schedule, so an owner keeps a `next_ms` that has passed, and computes any
+other again. Only the owner's memory has the time of an edit. The lookup is therefore made even
+while a stop waits, so that the next owner finds its result in the record.
 """
 
 from collections.abc import Callable

@@ -1,4 +1,10 @@
-"""Estimates the load that a shard's jobs put on their executor."""
+"""Estimates the load that a shard's jobs put on their executor.
+
+It is a job's usual duration divided by its period, so that a burst of runs does not look like a
+change of load. The record has the duration, so the next owner reports the same. A run counts as
+backlog only after a tenth of its period, and retries count as neither, or an outage would move
+shards.
+"""
 
 from collections.abc import Iterable
 from typing import Final

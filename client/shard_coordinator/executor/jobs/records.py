@@ -1,4 +1,9 @@
-"""Writes and reads the records of jobs in batches, and follows the leader's clock."""
+"""Writes and reads the records of jobs in batches, and follows the leader's clock.
+
+A job with a constant period under a minute would fill the log, so only the leader's memory has its
+records. A shard's own period may change, so its record is replicated, but only once a minute, at
+its stop, and when it begins or ceases to fail.
+"""
 
 import asyncio
 import contextlib

@@ -4,6 +4,9 @@ A call that is out of time is cancelled, but its threads cannot be. Calling agai
 a thread every few seconds. Waiting for them alone would not do either: a read from a connection
 that a firewall has dropped may never return, and the worker would stay unhealthy after the repair.
 The next call therefore waits for them only so long, and longer for each call that still hangs.
+
+A web worker keeps the results across its executors, or an eviction would make it look as if it had
+never been healthy.
 """
 
 import asyncio

@@ -15,6 +15,13 @@ invariants hold for any order of events:
 - A shard that the coordinator gave up is acknowledged as failed only after its stop has ended.
 - A queued stop is dropped only if the shard was owned throughout, and now has a higher epoch.
 - A stop is confirmed as clean at most once, and only if its epoch can never start again.
+
+A higher epoch is adopted in place. Another owner in between would have required a release, an
+expiry or a closed incarnation, and each of those stops the shard locally.
+
+`on_lease_loss = "continue"` needs a full attempt with no sign of a quorum: no node has rejected a
+heartbeat, and no poll has reported contact with a leader. An executor that slept past its expiry
+made no attempt, so it stops.
 """
 
 from collections.abc import Callable, Collection, Container, Iterable

@@ -1,6 +1,9 @@
 """Marks by which the processes that use `local://` see each other. Each ends with its process.
 
 Later versions must keep these names.
+
+A node skips the claim window and the restart hold only if it can read the marks and finds none,
+because a new or old journal may lack leases that are in use.
 """
 
 import contextlib

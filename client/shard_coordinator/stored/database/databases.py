@@ -2,6 +2,9 @@
 
 Every statement is a transaction of its own, and reaches the server whole before it takes a lock. A
 client that freezes or vanishes therefore holds none.
+
+PostgreSQL gets `PREPARE` and `EXECUTE` in the simple protocol, because the extended one holds locks
+until a further message arrives. Behind a pooler, the connection falls back to plain statements.
 """
 
 import abc

@@ -3,6 +3,11 @@
 A write takes effect only if three conditions hold. The shard's fence has the writer's epoch, which
 keeps a former owner out. The row is as the writer last saw it, which protects outside edits. And
 the statement has not expired, so one that was delayed cannot arrive after the key's deletion.
+
+A load raises the shard's fence before it reads. With row versions alone, a former owner could write
+after the load, and the new owner would lose. A row with the writer's epoch and a lower version is
+that writer's earlier write, and is overwritten. A batch is one statement that skips locked rows, so
+one of them delays no other.
 """
 
 # ruff: noqa: S608 - the table's name is validated, and all data are arguments

@@ -6,6 +6,9 @@ rebalance is only for the executors that caused it. The others just give them sh
 
 An executor leaves the focus once it is level. Noisy loads are never all level at the same moment,
 so a rebalance that waited for that moment would not end.
+
+Other executors give only to those of the focus that are below their share. Otherwise a colder
+executor would take the shards that an added one needs.
 """
 
 from collections.abc import Sequence

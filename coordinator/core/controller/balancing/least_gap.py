@@ -7,6 +7,10 @@ would keep a lasting imbalance in a noisy fleet for ever. This one narrows when 
 
 An imbalance is harmless only while executors have room for it. So the gap shrinks as a pool gets
 busy, and a pool with a nearly full executor is balanced by the policy's gaps alone.
+
+The least gap is the smaller of `start_gap * moved part / 0.3` and `(high_mark or 0.75) / recent
+utilisation - 1`. The capacity advice ignores it, as does a preview with its own gaps or another
+fleet, because they ask what balancing can achieve.
 """
 
 from collections.abc import Mapping, Sequence

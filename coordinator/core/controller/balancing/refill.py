@@ -6,6 +6,9 @@ run, water marks and a quiet mark would all leave it at that. Two things repair 
 - In a dry run, an executor that returns under its name is *given back* its own shards, because the
   placement must keep matching the application's old routing.
 - Otherwise, a *refill* levels the fleet once, and moves only shards that the restart displaced.
+
+Reserving the shards of every leaving executor would need no repair, but a scale-in would then take
+shards down.
 """
 
 from coordinator.core.controller.placement.backoffs import backed_off, open_names

@@ -1,4 +1,9 @@
-"""Gives the planner fresh loads and real capacities, to relieve executors that are full."""
+"""Gives the planner fresh loads and real capacities, to relieve executors that are full.
+
+A target counts with its recent load, because its means stay high long after a burst. It is filled
+to at most 90 %: with a higher limit, no less work is late. Recent loads replace the means only when
+shards move. Old means would undo the relief, but a spike without moves should not erase them.
+"""
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence

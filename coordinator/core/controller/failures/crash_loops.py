@@ -12,6 +12,10 @@ A crash loop can end by itself, and a full pool cannot wait minutes to learn tha
 died within seconds gets its probe as soon as a process has stayed up. It does not simply return to
 service, because it may have stayed up only for want of shards. If it then crashes, its uptime
 counts from the probe, and it still dies within seconds.
+
+A poison shard can get healthy executors backed off, so its park ends the record of each that it has
+crashed. Only crashes under an executor's own name, and outside a storm, make it not ready.
+Otherwise a deploy that kills its workers would wait for their readiness.
 """
 
 from collections.abc import Collection

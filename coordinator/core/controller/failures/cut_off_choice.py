@@ -1,6 +1,14 @@
 """Chooses the workers that are cut off, and those that return. `decide_cut_offs` has the steps.
 
 It changes only the soft state. `cut_offs.py` turns the result into cordons.
+
+Broken pairs are covered greedily, starting with the worker in the most pairs, so one broken worker
+is blamed instead of its many peers. An earlier choice stays while it covers every pair, so that a
+restart does not swap two equal hosts. A detour through a third worker would avoid the moves, but
+would not help with two hosts.
+
+A worker returns once there has been no reason to cut it off for longer than a new leader needs to
+confirm the pairs again. The wait doubles whenever the worker is soon cut off again.
 """
 
 from collections.abc import Mapping

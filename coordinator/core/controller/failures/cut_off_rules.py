@@ -1,4 +1,10 @@
-"""How the causes of a cut-off differ."""
+"""How the causes of a cut-off differ.
+
+A store that fails is compared only with the successful calls of other workers, because an idle one
+may not have noticed an outage. Even a majority is cut off for it, because it could load no key.
+While such a worker has unsaved changes, its busy shards stay: the time limit of a move would
+discard those changes.
+"""
 
 from enum import Enum, auto
 from typing import Final, NamedTuple

@@ -1,4 +1,15 @@
-"""Collects what fails and what works on each executor, in one form for starts and tasks."""
+"""Collects what fails and what works on each executor, in one form for starts and tasks.
+
+Counting every failure would mislead the verdict, so these rules apply:
+
+- A shard that has failed where others work is no evidence about executors.
+- Only starts after the failures show that starts work, because running shards prove nothing.
+- Only executors that report `failing` show that tasks work.
+- A long run may be work, or a wait for a timeout. Unless the executor knows which, it counts only
+  against an executor whose peers have no such failures.
+- A tenant that runs no block after a failed one is evidence only until it has outlasted that
+  attempt.
+"""
 
 from collections import Counter
 from math import inf

@@ -9,6 +9,12 @@ tokens on a small executor, so two of the shards move first:
 
 These moves are handoffs between runs. Unlike giving a shard up, they cut no run, never leave the
 shard waiting for an owner, and cannot lead to a park.
+
+Chance and timing could blame a healthy executor, so a peer counts only with a success after the
+median failure began, and only runs that began after that success count against the suspect. A peer
+does not count for two minutes after many of its own shards began to fail, as with an unreliable
+vendor. Slow failures can fill the slots, so after three failures and no success since, late shards
+count as failing.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

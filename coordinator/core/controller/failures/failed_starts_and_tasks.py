@@ -2,6 +2,14 @@
 
 An owner that is told to give a shard up stops it, and acknowledges it as failed. From there, a
 failing task is treated like a failed start. Scheduled jobs are never given up: see `failed_jobs`.
+
+If no peer runs enough to compare with, up to eight failing shards, and at most half of them, move
+as tests. An outage or an election discards the failures so far as evidence against a shard, or the
+last shards to recover would be blamed. A failing shard keeps its smoothed load, so that an outage
+does not look like an imbalance.
+
+If each attempt takes a while to fail, as with a timeout, that time is added to the delays. The
+executor's other tasks count as working only after 1.5 times the length of such an attempt.
 """
 
 from collections.abc import Iterable, Iterator

@@ -6,6 +6,11 @@ most half of a pool is emptied.
 
 A worker that has never passed is different: keeping shards from it adds no load to the others. It
 is cut off at once and without a limit, but only the first rule takes away what it already has.
+
+A worker without a check is no healthy peer, because it may share the fault. Balancing gives no
+shards to a worker whose check fails, nor until it has passed for four times as long, or for a
+minute. It looks idle, and would attract shards. A fixed wait would either miss a check that flaps
+slowly, or keep a worker empty whose check fails one call now and then.
 """
 
 from collections import Counter

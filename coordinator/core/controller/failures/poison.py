@@ -1,6 +1,16 @@
 """Parks shards that crash executors or fail everywhere.
 
 A shard is parked only while it is unassigned after a failure. A running shard is never parked.
+
+A shard is parked for crashes only if all of these hold:
+
+- It has reached the threshold, and no other shard has as many crashes.
+- It was involved in at least half of all recorded crashes.
+- Two executors crashed more often with it than without it, which rules out one bad host.
+- One of the executors is not backed off, or no other may run it. That rules out two bad hosts.
+- At most 0.1 healthy shards are expected to match it by chance, or 0.001 if it ran for a while
+  between crashes. For k crashes after reassignment, that is `shards * C(crashes, k) / executors^k`.
+- The limit on parks for crashes is not reached.
 """
 
 from collections.abc import Iterator

@@ -5,6 +5,9 @@ waits. An executor that kept some places free by itself would end shards that no
 so a fleet whose shards fit exactly would load them again and again. Executors therefore offer their
 idle shards, and the leader takes as many as places are lacking, the least recently used first.
 A stop can fail and lose state, so `FailedMoves` limits how many it takes at once.
+
+The offer is a request that the leader holds, because waiting for a heartbeat's response would delay
+each new key. The leader ends no shard itself, because it may be in use again.
 """
 
 from collections import Counter

@@ -3,6 +3,10 @@
 Pins, imported owners and the former owners of a dry run come first, then load. The newest version
 is preferred and new executors stay within their ramp-up limits, unless no other executor can take
 the shard. Likewise, an executor whose load has vanished gets at most its share by count.
+
+An executor that has been silent for half a lease gets nothing, because it may be dead. A failed
+start goes to an untried executor, or two broken ones would trade the shard for ever. A ramp-up is
+ignored if no other executor has room, because an unassigned shard is worse than a cold cache.
 """
 
 from collections.abc import Collection, Iterator

@@ -3,6 +3,8 @@
 A backoff protects shards that could run elsewhere. A shard that no open executor lists, or has room
 for, would instead stay down until the backoff ends, which can be minutes after the repair. Such a
 shard is therefore retried on the backed-off executors, with the delays of any failed shard.
+
+The last open executor of a pool is never backed off, because its shards have nowhere else to go.
 """
 
 from dataclasses import replace

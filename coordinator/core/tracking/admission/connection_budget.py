@@ -1,4 +1,11 @@
-"""Divides a node's connections among heartbeats, long polls and operators."""
+"""Divides a node's connections among heartbeats, long polls and operators.
+
+A *reserve* holds no lasting connections or long polls, and executors and routers get only half of
+it. No fleet can therefore hold the connections that operators need. A new connection beyond the
+limit replaces one that has been idle for longer than any heartbeat interval, or else serves one
+request in the reserve. A full leader with followers leaves one connection for each executor's
+heartbeats.
+"""
 
 from dataclasses import dataclass
 from typing import Final

@@ -15,6 +15,11 @@ one more at once, but never more than the shards that wait.
 New keys wait during a pause, and may be refused. If a small share of all saves fails, no pause
 repairs that, and each would soon follow the last. After a first failure, clean stops therefore
 *outweigh* a few failed early ends.
+
+The pause covers the namespace, because each further executor would lose shards of its own before it
+showed the same outage. An executor may have a hundred stops queued, which would all fail before the
+leader could react. So after a failed stop it reports its queued balancing moves as `waiting`, and
+the leader withdraws them.
 """
 
 from collections.abc import Collection, Iterable, Mapping

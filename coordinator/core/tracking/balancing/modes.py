@@ -1,4 +1,10 @@
-"""The modes in which a balancing pass can plan, and how they differ."""
+"""The modes in which a balancing pass can plan, and how they differ.
+
+A relief ends when its executor has shed its part, or nothing more fits elsewhere. A refill ends
+when no displaced shard would help. An urgent rebalance ends when each executor of its focus has
+been close to the level, or no move helps. Fine tuning ends when no step would close `stop_gap`, or
+the least gap. A manual move starts its cooldown too, or the next pass would undo that move.
+"""
 
 from typing import Final, NamedTuple
 

@@ -33,6 +33,10 @@ shared_wait.py explains the fourth time. While it is raised, an executor that is
 only half of its difference from the idlest one, even if that is less than a quarter.
 
 capacity.py derives each `Usage` from a heartbeat, and planner/relief.py chooses the shards.
+
+The backoff multiplies only the pause of a move. If it multiplied the whole wait, slow starts or
+long pieces of work would delay a second round by minutes. An executor does not wait because others
+are full too: in a fleet of two or three, that is common while one still has room.
 """
 
 from collections.abc import Iterable

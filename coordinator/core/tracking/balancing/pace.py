@@ -2,6 +2,9 @@
 
 Each move that goes well allows one more at a time, and each that does not allows one fewer. So the
 pace doubles with every round of quick moves, and one round of slow moves undoes all growth.
+
+The leader requests early reports of starts only from empty executors, and during an urgent
+rebalance or a drain. They would otherwise add to the work of every failover.
 """
 
 from collections import Counter, deque

@@ -10,6 +10,9 @@ overload changes nothing: a target also fills by chance, and a small pool must t
 
 The wait ends once the pool is calm. Rounds alone do not show that: while the wait works, cold
 caches still fill executors, but most of them recover before their round.
+
+Only an overload that has outlasted its own wait interrupts the calm, and only in its first minute,
+because one shard can fill an executor for ever.
 """
 
 from dataclasses import dataclass

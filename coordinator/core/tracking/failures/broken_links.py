@@ -2,6 +2,9 @@
 
 A worker reports every other one that does not respond, also if that one is busy, frozen or dead. A
 report is confirmed only once both have sent timely heartbeats while the failure lasted.
+
+A late heartbeat of either worker, or one that reports a lagging event loop, starts that check
+again. Pairs with a silent or leaving worker do not count.
 """
 
 from dataclasses import dataclass

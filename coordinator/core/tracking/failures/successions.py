@@ -7,6 +7,17 @@ host instead would blame the healthy workers of that host, and hide a shard that
 So each crashed process has at most one *successor*: an executor of its host and pool that has
 joined since its last heartbeat, under a name that has not run before. The successor takes over its
 backoffs. The processes that follow each other form a *series*, which has the name of the first.
+
+The rule can err, and these corrections limit the harm:
+
+- An executor that joins beside a backed-off one gets no shards until that one's next heartbeat.
+  Without a lock file, the next process would otherwise be filled before the crash is known.
+- A neighbour may be taken for the successor. If the crashed name returns, it takes its backoffs
+  back. Otherwise the neighbour's probe ends the mistake.
+- A new leader does not know who replaced whom, so names that it has not seen are not among the two
+  executors that a park needs.
+- A lone executor with new names is one series, so its poison shard would never be parked. If it
+  dies within 1.5 leases, each name therefore counts.
 """
 
 from bisect import bisect_left

@@ -2,6 +2,9 @@
 
 A shard's load is an exponentially weighted mean, because means add up across shards and peaks do
 not. The load follows the shard when it moves. A report affects only shards that its sender owns.
+
+Such a mean still varies with a periodic load. For a shard that is busy half of the time, it varies
+by about a quarter of the busy load if the horizon is one cycle, and by under 2 % at 16 cycles.
 """
 
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping, Sequence

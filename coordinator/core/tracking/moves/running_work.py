@@ -1,4 +1,9 @@
-"""Tracks the running work that executors report, and the moves and drains that wait for it."""
+"""Tracks the running work that executors report, and the moves and drains that wait for it.
+
+These reports are soft state, and each heartbeat repeats them. For one lease, a new leader therefore
+marks no release overdue, and finishes no drain, of an executor that it has not heard from. A report
+of no `other_work` that predates a drain does not count for it.
+"""
 
 from collections import Counter
 from collections.abc import Iterator

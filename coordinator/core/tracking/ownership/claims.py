@@ -4,6 +4,16 @@ A claim is an executor's report that it already runs a shard. The claim window i
 which a cluster that lost state rebuilds ownership from those reports.
 
 This state is safe to lose: a new leader waits for executors to repeat their claims.
+
+The highest epoch wins. The special cases are:
+
+- A claimant that had a longer lease extends the window, which is committed before the response.
+- A drained or leaving claimant keeps its shards, which move by handoff later.
+- A claimant that has stopped a shard (`last_held`) gets it back as the window closes, if eligible.
+- A winning claim proves that a recorded wait for a predecessor ended in lost entries.
+- A claimant whose restart was lost replaces the stored incarnation, unless that one has reported or
+  has later epochs. Of two survivors with one name, the second needs a higher epoch.
+- A shard whose claimed run ended in a retirement is not created again.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -3,6 +3,15 @@
 No assignments are delivered for one lease, and requests are checked for signs of a later history.
 Only what the current journals cannot explain is such a sign. An executor that was paused, or whose
 stop hangs, also reports shards that have moved or ended, but under epochs that the journals issued.
+
+In a namespace that a restore has made a standby, epochs from before that restore are no sign
+either, because another cluster issued them. Signs count only for ten minutes after the hold, and
+only under the cluster id that the node started with. A faulty client can thus cause one recovery
+per restart of all nodes.
+
+New entries reuse the numbers of lost revisions, so a cursor from before the loss can look valid. In
+those ten minutes, a routing request that does not wait therefore gets the whole table if its cursor
+is newer than the journal, unless its router has polled successfully since the hold began.
 """
 
 from collections.abc import Mapping

@@ -25,6 +25,16 @@ function for an event and for a response.
 A paused loop may also lose the run's cancellation, in code that catches it and goes on. Such a loop
 gets the cancellation from its next `create_task` for the refused function. An earlier moment could
 cut a clean-up short.
+
+The remaining cases, in which each further turn can cost the messages that the loop takes in it:
+
+- A stopped loop's wait for the semaphore is cancelled at once, or it would keep a slot from others.
+- A semaphore in a helper may limit something else. It stops the loop only when the shard closes,
+  and not one that holds an asyncio lock or will read `is_wanted_elsewhere`.
+- A starter that is no loop, or is about to end, gets one more turn.
+- If the pause triggers a timeout of the loop, one cancellation is deferred. anyio repeats its own
+  without a break, so each of its timeouts gives a turn.
+- A loop is not paused once one of its tasks has entered another shard's block.
 """
 
 import asyncio
