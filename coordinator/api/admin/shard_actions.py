@@ -45,6 +45,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.shard import Fate, ShardState
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.queries.commands import fill_commands
 from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()
@@ -198,8 +199,10 @@ async def unpark(ctx: RequestContext[ReasonRequest]) -> web.Response:
 def _not_parked(ctx: RequestContext[Any]) -> str:
     namespace, soft = leader_view(ctx)
     warning = f"shard {ctx.key} was not parked"
-    if any(record.is_failing for record in soft.jobs.records(namespace, ctx.key)):
-        warning += "; to retry its failing job, use `shardctl job run JOB KEY`"
+    if jobs := [one.job for one in soft.jobs.records(namespace, ctx.key) if one.is_failing]:
+        command = f"`shardctl -n {ctx.namespace_name} job run JOB KEY`"
+        command = fill_commands(command, {"JOB": jobs[0], "KEY": ctx.key})
+        warning += f"; to retry its failing job, use {command}"
     return warning
 
 

@@ -61,7 +61,7 @@ async def test_run_exits_with_the_result_and_list_shows_it(cluster, namespace, s
         assert "\x1b" not in listed.out + bad.err
         assert "2 of 3 shards" in listed.err
 
-        assert "use `shardctl job run" in (await shardctl("shard undrain bad")).err
+        assert " bad`" in (await shardctl("shard undrain bad")).err.partition(" job run ")[2]
         await shardctl("shard park bad --reason test")
         statuses = {f"run {JOB} bad": 4, "run x slow": 3, "list x": 3, "list --state late": 2}
         assert {line: (await shardctl(f"job {line}")).status for line in statuses} == statuses
