@@ -14,12 +14,14 @@ urgent moves ("all") or not ("tuning").
 
 import contextlib
 import copy
+from dataclasses import replace
 from unittest.mock import ANY, Mock
 
 import pytest
 
-from coordinator.core.commands import UnparkShard
+from coordinator.core.commands import Applied, UnparkShard
 from coordinator.core.model.formats import BASE_FORMAT, DESCRIPTIONS_FORMAT
+from coordinator.core.model.types import CloseCause
 from coordinator.core.tracking.in_flight import is_fixed
 from coordinator.store.codec import FORMATS
 from tests.api.admin.crashing_executors import CrashingExecutors
@@ -27,6 +29,7 @@ from tests.api.admin.upgrading_cluster import JOBS, UpgradingCluster
 from tests.api.background import in_background
 from tests.api.client import api_client
 from tests.claim_window import close_claim_window
+from tests.core import command_builders as cmd
 from tests.mixed_versions import OLD_VERSION
 from tests.waiting import until
 
@@ -245,7 +248,10 @@ async def test_a_failover_does_not_wait_for_the_format_that_describes_it(cluster
 
         async def reason_for_losing(name):
             await api.join(JOBS, name, incarnation="a")
-            await api.request("DELETE", f"{JOBS}/executors/{name}?incarnation=a&exited=true")
+            close = cmd.close_incarnation(name, incarnation="a", cause=CloseCause.EXPIRED)
+            close = replace(close, namespace="jobs", has_exited=True)
+            outcome = await cluster.nodes["n1"].store.execute(close)
+            assert isinstance(outcome, Applied), outcome
             path = f"{JOBS}/events?kind=executor_lost&executor={name}"
             return (await api.get_until(path, lambda body: body["events"]))["events"][0]["reason"]
 
