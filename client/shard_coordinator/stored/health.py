@@ -2,6 +2,10 @@
 
 A `SqlStore` has a *probe*: a call that changes nothing, and fails unless the table can be written.
 A user's own functions have none, so their health is inferred from the calls for several keys.
+
+A worker without writes probes every 3 s. A plain executor reports only a `SqlStore` that more than
+half of its shards with a store have open. Any other may be one tenant's database, so its failure
+moves nothing.
 """
 
 import abc

@@ -4,6 +4,15 @@ There are two rules. A shard trusts its memory for its *own* keys, and saves the
 Several shards may hold any *other* key, so each block reads it, and saves a change before it ends.
 
 The second rule cannot protect a home that holds the key under the first. `may_change` guards that.
+
+The guard gives the block a private copy, and a change raises `Misdirected`. A key *names* `ann` if
+it has that word, as `orders:ann` does. The guard applies:
+
+- In a `SqlStore`, if the key does not name the request's key, and its home has it in this process's
+  memory, or wrote its row last under its present epoch.
+- With the user's functions, if it names neither the request's key nor this shard, or its home has
+  it in this process's memory.
+- In both, if it is this shard's number, and the request's key is a number too.
 """
 
 from shard_coordinator.stored.cache import Cache

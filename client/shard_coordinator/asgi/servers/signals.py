@@ -1,4 +1,9 @@
-"""Notices the signals that ask a worker to exit, and delays those that would end it too early."""
+"""Notices the signals that ask a worker to exit, and delays those that would end it too early.
+
+If workers of another machine can take the shards, uvicorn gets SIGTERM only after the handoff, or
+after 3 s, and accepts requests until then. While a WebSocket has queued messages, SIGTERM is held
+for up to 8 s.
+"""
 
 import asyncio
 import contextlib

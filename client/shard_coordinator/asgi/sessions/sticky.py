@@ -16,6 +16,10 @@ class Sticky(CookieAttributes):
     Clients get the application's id with a prefix that names the worker. The application never
     sees the prefix. Sessions are not shards: they never move, and they end with their worker.
 
+    The routing cookie has two names. `NAME-worker-ID`, whose ID comes from the namespace, lets
+    several services share a host. `NAME-worker` is enough for a single service. The application can
+    see neither, and may replace or delete its own id at any time.
+
     Args:
         cookie: The cookie that holds the id. The middleware also sets routing cookies, named
             `NAME-worker...`, for requests without an id. The options after `header` apply to those.

@@ -21,6 +21,10 @@ class Jobs(JobRegistry):
     After the shard, a function may take `state`, `stored` and `due`, by those names. The first two
     are a handler's `shard_state` and `stored`. With a `Stored`, a run has succeeded only once its
     change is saved.
+
+    A run takes none of the slots of `max_concurrent_requests`. A move waits for it, and the key
+    serves meanwhile. If an exit cuts it, the next owner repeats it. A generator is never closed
+    under the thread of a job that takes `state`, so that stop is reported as failed.
     """
 
     _job_inputs = STATE_INPUTS

@@ -3,6 +3,10 @@
 The value has no room for such fields, so they are kept beside it, by the `id` of their record. They
 follow that record when it moves within the value. A new record inherits them only if it replaces
 the whole value, or is an unchanged copy in the same place.
+
+Pydantic's aliases and computed fields count as declared, so a write removes them from the row. A
+former name that a validator reads is removed once it would override the new field. If a validator
+changes a dict's keys, the unknown fields below them are dropped.
 """
 
 from collections.abc import Callable, Container, Iterable, Mapping
