@@ -1,1 +1,1 @@
-"""A node's HTTP API. See docs/design/http.md."""
+"""A node's HTTP API. See docs/design/scaling.md."""

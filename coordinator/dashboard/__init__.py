@@ -1,4 +1,4 @@
-"""Loads the dashboard's static files from the package. See docs/design/dashboard.md."""
+"""Loads the dashboard's static files from the package. See docs/design/scaling.md."""
 
 from dataclasses import dataclass
 from functools import cache

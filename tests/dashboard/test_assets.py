@@ -18,7 +18,7 @@ ALL_SCRIPTS = "".join(SCRIPTS.values())
 PAGE, STYLE = FILES["index.html"], FILES["style.css"]
 LIGHT_STYLE, DARK_STYLE = re.findall(r":root \{(.*?)\}", STYLE, re.DOTALL)[:2]
 """The two blocks of CSS variables that define the colours."""
-DESIGN = (Path(__file__).parents[2] / "docs" / "design" / "dashboard.md").read_text()
+DESIGN = (Path(__file__).parents[2] / "docs" / "design" / "scaling.md").read_text()
 
 
 def plain_paths_in(script: str) -> list[str]:
