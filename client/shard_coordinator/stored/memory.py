@@ -6,6 +6,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from shard_coordinator.errors import FencedOut
+from shard_coordinator.ownership.activity import STATE_USE, Block
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
@@ -33,7 +34,14 @@ class Memory:
 
     def __init__(self, backend: Backend, limits: Limits, health: HealthTracker) -> None:
         self.entries: Final[OrderedDict[Entry, _Slot]] = OrderedDict()  # least recently used first
-        self.saver: Final = Saver(backend, limits, health, on_change=self.touch, on_end=self.end)
+        self.saver: Final = Saver(
+            backend,
+            limits,
+            health,
+            on_change=self.touch,
+            on_end=self.end,
+            has_block=self._has_block,
+        )
         self.blocks: Final[dict[object, Entry]] = {}
         """The key of each `in_use` block. Any thread adds to it. An entry is its own block if user
         code has taken its value after the end of a use."""
@@ -78,6 +86,16 @@ class Memory:
     def was_used_since(self, entry: Entry, since: float) -> bool:
         """Whether an entry in memory has had a use, a block or a change since that time."""
         return bool(entry.uses) or self.entries[entry].used_at >= since
+
+    def _has_block(self, entry: Entry) -> bool:
+        """Whether a block may have changed the value since the last `watch_blocks`.
+
+        A `Stored.use` block does not count, because it is there to change another key.
+        """
+        return any(
+            kept is entry and not (isinstance(block, Block) and block.what == STATE_USE)
+            for block, kept in self.blocks.copy().items()
+        )
 
     def handle_of(self, entry: Entry) -> KeyShard:
         """Return the shard handle for the blocks of a key that is in memory."""

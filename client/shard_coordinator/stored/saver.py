@@ -57,6 +57,7 @@ class Saver:
         *,
         on_change: Callable[[Entry], None],
         on_end: Callable[[Entry, Exception], None],
+        has_block: Callable[[Entry], bool],
     ) -> None:
         self.queue: Final = WriteQueue(backend.abilities, self._write)
         self.deadlines: Final = Deadlines(limits.timeout_s)
@@ -68,6 +69,7 @@ class Saver:
         self._health: Final = health
         self._on_change: Final = on_change
         self._on_end: Final = on_end
+        self._has_block: Final = has_block
         self._loop: Final = asyncio.get_running_loop()
         self._delay_s: Final = max(0.0, limits.save_within_s - TICK_S - PAUSE_S - _WRITE_S)
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
@@ -521,7 +523,7 @@ class Saver:
 
     def _may_be_confirmed(self, entry: Entry) -> bool:
         """Whether someone may have been told of the entry's unsaved changes."""
-        if entry.numbers.has_unawaited_changes or entry.uses.may_confirm:
+        if entry.numbers.has_unawaited_changes or entry.uses.may_confirm or self._has_block(entry):
             return True
         # A change that no use accounts for, as by a task that a request has left behind.
         return not (self.is_awaited(entry) or entry.uses.is_running or entry.pending is not None)

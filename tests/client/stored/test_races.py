@@ -426,6 +426,27 @@ async def test_a_job_whose_key_is_lost_during_its_block_raises(store):
             state["shard_state"]["count"] = 1
 
 
+@pytest.mark.parametrize("block", ["in_use", "use of another key"])
+async def test_a_jobs_change_is_reported_if_it_is_lost_before_the_next_tick(store, block):
+    async def reject(_changes):
+        raise FencedOut("edited", epoch=keys.shard.epoch, highest=keys.shard.epoch)
+
+    async with opened(store, fenced=True) as keys:
+        await keys.add("other", waits=True)
+        store.save_many = reject
+        async with keys.request() as state:
+            state["shard_state"]["count"] += 1
+            if block == "in_use":
+                with state["shard"].in_use():
+                    state["shard_state"]["count"] += 1
+            else:
+                async with keys.use("other"):
+                    pass
+            with pytest.raises(FencedOut):
+                await state["stored"].save()
+    assert len(keys.reports) == (block == "in_use")
+
+
 async def test_a_requests_save_refuses_an_assigned_state_and_its_failures_are_known(store):
     async with opened(store) as keys, keys.request() as state:
         state["shard_state"] = {"count": 1}
