@@ -23,7 +23,7 @@ from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
 from shard_coordinator.stored.database.urls import find_database
 from shard_coordinator.stored.deadlines import Waiter
-from shard_coordinator.stored.entries import Entry, OpenShard
+from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
@@ -36,8 +36,6 @@ from shard_coordinator.stored.values import (
     saving_at_end,
 )
 from shard_coordinator.wire.hashing import shard_for
-
-_STALLED_S: Final = 0.5  # a write that takes so long may be waiting for a connection
 
 
 class LimitOptions(TypedDict, total=False):
@@ -226,7 +224,7 @@ class Stored[T]:
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(cache, run, name, request_key):
-                await self._wait_before_read(cache, run, name)
+                await self._wait_before_read(cache, shard, name)
                 async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
                     self._hold_response_for(value)
                     with keeping_for_blocks(cache, value):
@@ -253,21 +251,18 @@ class Stored[T]:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
 
-    async def _wait_before_read(self, cache: Cache, run: OpenShard, key: str) -> None:
+    async def _wait_before_read(self, cache: Cache, shard: Shard, key: str) -> None:
         """Hold a read before it gets its first key; see `Cache.write_before_read`.
 
-        Its handler is running, and may have the connection that the write needs. So if that write
-        neither succeeds nor fails, the read goes on, and only its response waits.
+        Its handler may have the connection that the write needs. It still waits, for at most
+        `timeout_s`: the database may only be slow, and a GET that went on could take an item for a
+        client that gives up.
         """
         keys = request_keys.get()
         if keys is None or keys.wait_before_read is None or self._limits.respond_before_save:
             return
-        if (written := cache.write_before_read(run.shard, key)) is None:
+        if (written := cache.write_before_read(shard, key)) is None:
             return
-        if cache.backend.abilities.may_share_pool:
-            entry = run.entries[key]
-            delay_s = _STALLED_S - cache.saver.unsaved_s(entry)
-            cache.loop.call_later(delay_s, _end_wait_unless_failing, written, entry)
         if isinstance(await keys.wait_before_read(written), TimeoutError):
             refusal = not_saved(key)
             note_pool(refusal, cache.backend)
@@ -377,11 +372,6 @@ async def watched_cache(stored: Stored[Any]) -> AsyncIterator[Cache]:
         yield cache
     finally:
         cache.unwatch()
-
-
-def _end_wait_unless_failing(written: Waiter, entry: Entry) -> None:
-    if entry.error is None and not written.done():
-        written.set_result(None)
 
 
 def _real(shard: Shard) -> Shard:

@@ -7,7 +7,7 @@ from typing import Annotated
 
 import pytest
 from fastapi import BackgroundTasks, Depends, Request
-from fastapi.responses import StreamingResponse
+from fastapi.responses import FileResponse, StreamingResponse
 
 from shard_coordinator.asgi.serving import held_read
 from tests.asgi.serving.stored_service import WRITE_S, add, after, read, service_of
@@ -52,9 +52,11 @@ def hints(caplog):
     return [line for line in caplog.messages if "key_not_available" in line and "pool" in line]
 
 
-@KINDS
 @pytest.mark.parametrize("layers", [0, 1])
-@pytest.mark.parametrize("query", ["before the use", "after the use"])
+@pytest.mark.parametrize(
+    ("has_generator", "query"),
+    [(False, "before the use"), (False, "after the use"), (True, "after the use")],
+)
 async def test_reads_return_their_connections_while_they_wait(has_generator, layers, query):
     async with service_of(has_generator=has_generator) as service:
         await service.call(counting(service))
@@ -69,6 +71,29 @@ async def test_reads_return_their_connections_while_they_wait(has_generator, lay
         replies = await reads_and_a_write(service, lambda: service.call(show, "GET", layers=layers))
     assert {(reply.status, reply.saved[0]["k"]) for reply in replies} == {(200, 2)}
     assert max(reply.took_s for reply in replies) < 3 * READ_S
+
+
+async def test_reads_that_empty_the_pool_before_their_use_time_out_with_a_hint(caplog):
+    async with service_of(has_generator=True) as service:
+        await service.call(counting(service))
+        connection = share_pool(service)
+
+        async def show(request: Request, _: Annotated[None, Depends(connection)]):
+            await after(READ_S, counting(service)(request))
+
+        _, first, *_ = await reads_and_a_write(service, lambda: service.call(show, "GET"))
+        assert (first.status, first.took_s) == (503, pytest.approx(READ_S + 10, abs=0.2))
+        await service.cluster.until(lambda: service.database.counts()["k"] >= 2)
+    assert hints(caplog)
+
+
+async def test_a_get_takes_nothing_during_a_slow_save_if_its_client_leaves():
+    async with service_of(has_generator=True) as service:
+        await service.call(counting(service))
+        service.database.delay_s = 8
+        take = after(0.1, service.call(counting(service), "GET", leaves_after_s=5))
+        await asyncio.gather(service.call(counting(service)), take, asyncio.sleep(20))
+    assert service.database.counts() == {"k": 2}
 
 
 def sending(connection, parts, length=None):
@@ -124,18 +149,21 @@ async def slow_read(request: Request):
     return await read(request)
 
 
-async def test_reads_whose_outer_middleware_empties_the_pool_do_not_wait_for_ever(service, caplog):
+@pytest.mark.parametrize(("leaves_after_s", "took_s"), [(None, READ_S + 300), (30, 30)])
+async def test_reads_whose_outer_middleware_empties_the_pool_do_not_wait_for_ever(
+    service, caplog, leaves_after_s, took_s
+):
     connection = contextlib.asynccontextmanager(share_pool(service))
 
     async def call():
         async with connection():
-            return await service.call(slow_read, "GET")
+            return await service.call(slow_read, "GET", leaves_after_s=leaves_after_s)
 
-    async with asyncio.timeout(60):
+    async with asyncio.timeout(400):
         _, first, *_ = await reads_and_a_write(service, call)
-    assert (first.status, first.took_s) == (503, pytest.approx(READ_S + 30, abs=0.01))
+    assert (first.status, first.took_s) == (503, pytest.approx(took_s, abs=0.01))
     await service.cluster.until(lambda: service.database.counts() == {"k": 1})
-    assert len(hints(caplog)) >= 2  # for the write, and for the reads
+    assert len(hints(caplog)) >= (1 if leaves_after_s else 2)  # for the write, and for the reads
 
 
 def held(service, handler, *, is_edited=False, **fields):
@@ -231,14 +259,49 @@ async def test_a_held_stream_that_fails_is_not_sent_later(service):
     assert (reply.status, type(reply.error)) == (None, LookupError)
 
 
-@pytest.mark.parametrize(("stall_s", "status"), [(200, 200), (400, 503)])
-async def test_a_read_waits_for_minutes_if_the_store_has_its_own_connections(
-    service, stall_s, status, caplog
-):
-    backend = service.store._cache().backend
-    backend.abilities = dataclasses.replace(backend.abilities, may_share_pool=False)
-    request = held(service, slow_read)
-    service.database.delay_s = stall_s
-    assert ((await request).status, hints(caplog)) == (status, [])
-    service.database.delay_s = WRITE_S
-    await asyncio.sleep(200)
+async def test_a_file_is_passed_on_before_a_background_task_deletes_it(service, tmp_path):
+    (path := tmp_path / "report").touch()
+
+    async def delete():
+        saved.append(service.database.counts())
+
+    async def handler(tasks: BackgroundTasks):
+        await asyncio.sleep(READ_S)
+        tasks.add_task(delete)
+        return FileResponse(path, stat_result=path.stat())
+
+    saved = []
+    reply = await held(service, handler, extensions={"http.response.pathsend": {}})
+    assert (reply.status, saved) == (200, [{"k": 1}])
+
+
+@pytest.mark.parametrize(
+    ("fault", "lasts_s", "is_streamed"),
+    [
+        ("fails", 400, False),
+        ("fails", 400, True),
+        ("hangs", 120, False),
+        ("hangs with its own connections", 400, False),
+        ("hangs with its own connections", 400, True),
+    ],
+)
+async def test_a_patient_client_gets_its_item_after_an_outage(service, fault, lasts_s, is_streamed):
+    async def parts():
+        yield "1"
+
+    async def take(request: Request):
+        await asyncio.sleep(READ_S)
+        request.state.shard_state["count"] -= 1
+        return StreamingResponse(parts()) if is_streamed else 1
+
+    def heal():
+        database.is_down, database.delay_s = False, WRITE_S
+
+    database, backend = service.database, service.store._cache().backend
+    if "own connections" in fault:
+        backend.abilities = dataclasses.replace(backend.abilities, may_share_pool=False)
+    request = held(service, take)
+    database.is_down, database.delay_s = (True, WRITE_S) if fault == "fails" else (False, lasts_s)
+    asyncio.get_running_loop().call_later(lasts_s, heal)
+    reply = await request
+    assert (reply.status, reply.body, reply.began_s > lasts_s) == (200, b"1", True)

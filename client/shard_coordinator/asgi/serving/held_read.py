@@ -3,11 +3,12 @@
 The application may hold a connection of the pool that the save needs, and usually returns it only
 after `send`. A wait inside `send` would let a few reads block that save, and with it themselves. So
 `send` only keeps the messages, and a task passes them on. A large or endless response cannot be
-kept, so its `send` waits after all, for at most `timeout_s`.
+kept, so its `send` waits after all. Middleware outside ours may also hold such a connection, until
+it gets the response.
 
-Middleware outside ours may hold such a connection too, until it gets the response. So a kept
-response also has a time limit. It is much longer, because the read may have taken an item, which a
-503 would lose.
+The wait therefore has a time limit. But the read may have taken an item, which a 503 would lose. So
+the limit applies only if the save may be waiting for the read: it may share a pool with it, and it
+has neither succeeded nor failed. In an outage, a read waits as long as its client does.
 """
 
 import asyncio
@@ -25,9 +26,9 @@ from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.request_keys import RequestKeys
 
 _KEPT_BYTES_MAX: Final = 1 << 20
-# In multiples of `timeout_s`. A store with its own connections hardly ever waits for a read.
-_LIMIT_WITH_SHARED_POOL: Final = 3
-_LIMIT: Final = 30
+# These are not kept, because the application may close or delete the file after `send`.
+_FILE_MESSAGES: Final = ("http.response.pathsend", "http.response.zerocopysend")
+_KEPT_LIMIT: Final = 30  # times `timeout_s`, which is longer than a database client's timeouts
 
 
 class HeldRead:
@@ -82,7 +83,8 @@ class HeldRead:
         sender = self._sender or self._begin()
         if self.is_complete:
             release_slot(self._scope, self._keys, is_end=True)
-        elif not self._may_be_kept:
+        is_file = message["type"] in _FILE_MESSAGES
+        if is_file or not (self.is_complete or self._may_be_kept):
             self._limit_wait(is_blocking=True)
             await asyncio.wait({sender})
 
@@ -97,17 +99,15 @@ class HeldRead:
 
     def _limit_wait(self, *, is_blocking: bool) -> None:
         for cache, use in self._uses:
-            limit_s = cache.limits.timeout_s
-            if not is_blocking:
-                shares_pool = cache.backend.abilities.may_share_pool
-                limit_s *= _LIMIT_WITH_SHARED_POOL if shares_pool else _LIMIT
-            self._pending.append(
-                self._loop.call_later(limit_s, self._expire, (cache, use), limit_s)
-            )
+            if cache.backend.abilities.may_share_pool:
+                limit_s = cache.limits.timeout_s * (1 if is_blocking else _KEPT_LIMIT)
+                timer = self._loop.call_later(limit_s, self._expire, (cache, use), limit_s)
+                self._pending.append(timer)
 
     def _expire(self, late: calls.CacheUse, limit_s: float) -> None:
         cache, use = late
-        if cache.saver.is_awaited(use.entry):  # otherwise the wait is for another key
+        # If this key is not awaited any more, the wait is for another.
+        if cache.saver.is_awaited(use.entry) and use.entry.error is None:
             self.has_timed_out = True
             self._end_wait(calls.not_confirmed(cache, use.entry, "saved", limit_s))
 
