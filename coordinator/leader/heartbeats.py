@@ -5,8 +5,7 @@ confirmation must start after the request arrived. A deposed leader thus cannot 
 
 During bulk work, nearly every heartbeat lists its shards. A late one still renews its lease, but
 its loads are recorded only as often as for an executor at rest. If heartbeats wait even longer, the
-leader skips their lists and asks for them again. Lists are always read during a recovery, where
-they decide ownership.
+leader skips their lists and asks for them again.
 """
 
 import logging

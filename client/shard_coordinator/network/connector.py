@@ -2,11 +2,8 @@
 
 A TLS handshake costs a node more than a heartbeat, so a failover must cause few of them:
 
-- When a request gives up on connecting, its handshake continues, and a retry takes it over. At a
-  load balancer's address, a retry starts again, to reach another node.
+- When a request gives up on connecting, its handshake continues, and a retry takes it over.
 - An executor keeps a spare connection to each follower, so the next leader needs no handshake.
-- When two servers time out with no response in between, all idle connections are closed. A firewall
-  may have dropped them all, and trying each would outlast the lease.
 """
 
 import asyncio

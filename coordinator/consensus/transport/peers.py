@@ -1,8 +1,4 @@
-"""Decide which nodes may have a link to this one. This module has no sockets or tasks.
-
-A node accepts links from its members, and from those in a newer member list that a peer sent.
-Otherwise it could not hear from a leader that was added while it was down.
-"""
+"""Decide which nodes may have a link to this one. This module has no sockets or tasks."""
 
 from collections.abc import Mapping
 

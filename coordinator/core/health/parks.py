@@ -1,8 +1,7 @@
 """Schedules the retries of the shards that the leader has parked.
 
-A shard that is parked for failures waits for a twentieth of the time for which it has failed,
-within limits. A change of the executors ends the wait, as does the recovery of a shard that broke
-at about the same time. A new leader starts again from the shortest wait.
+A change of the executors ends the wait of a shard that is parked for failures, as does the recovery
+of a shard that broke at about the same time. A new leader starts again from the shortest wait.
 """
 
 from dataclasses import dataclass

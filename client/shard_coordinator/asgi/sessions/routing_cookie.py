@@ -2,8 +2,7 @@
 
 The cookie is never deleted. A request without it may still come from a browser that has one: a CDN
 may have removed it, or a form on another site may have sent the request. Responses to such requests
-must not replace it. The partitioned cookie is only a copy, because a frame does not share it with
-the windows that it opens.
+must not replace it.
 """
 
 import hashlib

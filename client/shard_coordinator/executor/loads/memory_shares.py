@@ -4,10 +4,6 @@
 
 Simpler rules fail:
 
-- Dividing the process's size by its shards: CPython keeps freed memory, so shares would swell as
-  shards leave, until they fit nowhere. A share therefore rises only when the process grows.
-- Reporting a new shard's share at once: until its state is loaded, the worker would look empty, and
-  get more than fits. The shard keeps its last size instead.
 - Raising `max_shards` in measured steps: unequal tenants and late loading would still kill workers.
 - Using the container's limit by default: each of several workers would claim all of it.
 """

@@ -1,10 +1,4 @@
-"""Decides when each stop begins, whether it is for a handoff, a retirement or an exit.
-
-Stops have their own slots, so that hung starts cannot take them all. Each holds one until the
-release timeout, or until only calls in threads are left. Shards whose release the coordinator is
-waiting for stop first, and then the most recently used ones. Once half of the time for an exit has
-passed, only the most recent use decides the order.
-"""
+"""Decides when each stop begins, whether it is for a handoff, a retirement or an exit."""
 
 import bisect
 import itertools

@@ -6,9 +6,6 @@ folder's lock first, and passes it to the node, which holds it until it exits.
 
 The node is no child of the client, so the client sees no exit status. If the lock is free again
 before the client has connected, the launch has failed, and the end of the node's log says why.
-
-Clients check before each request that the socket is still the same file, and the node exits if it
-is not. Otherwise a node whose folder was deleted would renew leases beside its successor.
 """
 
 import asyncio

@@ -1,8 +1,4 @@
-"""Runs calls on a few connections, each in its own thread and with a deadline.
-
-A commit that waits for a standby ignores timeouts and closed sockets, and only the server knows
-when it ends. So a new connection counts its process's stalled statements before it first writes.
-"""
+"""Runs calls on a few connections, each in its own thread and with a deadline."""
 
 import asyncio
 import contextlib

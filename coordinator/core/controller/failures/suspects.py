@@ -1,9 +1,7 @@
 """Spreads the shards that may crash executors, so that further crashes identify them.
 
 A single executor gets half of the suspects at a time, and those that run there for 1.5 leases are
-cleared. That trial also clears a shard that needs longer to kill its executor, so there is none
-while another executor is merely backed off. Suspects avoid executors by their own crashes, not by
-their predecessors', or they would stay just ahead of a deploy that kills each worker in turn.
+cleared.
 """
 
 from collections import Counter

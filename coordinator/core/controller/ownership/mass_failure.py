@@ -4,13 +4,11 @@ The check runs before any lease expiry is acted on. Evicted and leaving executor
 counted nor protected. A restarted executor still inherits its shards, since that moves nothing.
 The loss of one machine is an ordinary failure, however many executors it ran.
 
-By default, each start of a crash loop has a new name. Three rules keep such names from changing a
+By default, each start of a crash loop has a new name. These rules keep such names from changing a
 hold:
 
 - After its time limit, a hold continues only for a lease after one of its executors first responds
   again, or more respond at once than before. The first to return must not get all shards.
-- An executor that joined during the hold and has no shards expires as usual. It has nothing to
-  protect, and such executors would fill the cluster.
 - Executors that join during the lease below `mass_failure_ratio` do not count toward it. The latest
   names are never silent yet, and would end the protection of a partitioned fleet.
 """

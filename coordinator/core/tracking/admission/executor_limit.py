@@ -7,9 +7,8 @@ An executor whose lease has expired costs nothing, and is not counted even if a 
 it registered. One that is only late counts, because an overloaded leader may be the cause.
 
 The limit is a predicted rate, because thousands can join before saturation shows. The highest
-recent estimate applies, because a stall or a failover is not the cost at rest. An estimate is never
-below the present fleet, so an executor that leaves can always be replaced. A small fleet is always
-admitted, because fixed costs make its heartbeats look expensive.
+recent estimate applies, because a stall or a failover is not the cost at rest. A small fleet is
+always admitted, because fixed costs make its heartbeats look expensive.
 """
 
 from collections import Counter, deque
