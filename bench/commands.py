@@ -4,6 +4,8 @@ Two replicas of each tool compete for one command, under a lease of 10 s from th
 holder then gets a signal, which is sent to the tool's process alone. Each copy of the command
 records the time 50 times a second. The copies overlap if the old one records a time after the new
 one has started. The run fails if ours do.
+
+Our replicas share no lock folder, as if on separate machines.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 The kit and the leader are real, and run in virtual time with the default policy. Hashing is
 rendezvous hashing, which follows the same joins and exits at once.
+
+A process takes 4 to 8 s to start, and a tenant 0.5 s. Starts count until a minute after the deploy.
 """
 
 import asyncio

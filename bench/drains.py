@@ -2,6 +2,10 @@
 
 The kit and the leader are real, and run in virtual time. The database is a model. Each drain runs
 with the default policy, and with one under which it waits for regular heartbeats.
+
+The database refuses or delays what exceeds its limit. Unless a row says otherwise, a load takes
+about 0.1 s, in the task's first `in_use()` block. Failed starts are retried, and every attempt
+counts.
 """
 
 import asyncio

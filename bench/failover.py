@@ -14,6 +14,16 @@ or moves a shard.
 With `--fleet`, the nodes have TLS, tokens and host names, as in the deployment guide, and the
 executors use the kit. That run times the renewals after each loss of a leader, and fails if a lease
 ends. A real executor costs its machine more CPU than it costs the leader, so `--real` limits them.
+
+In that run, each executor has 10 shards, and the balancer only plans. The simulated executors send
+the same requests over TLS, and also keep spare connections. Each failure comes 20 s after the last
+node's restart or the first assignment. Run it on an idle machine, with `OPENSSL_CONF=/dev/null`,
+which selects OpenSSL's default key exchange, X25519.
+
+With P-384, which some systems prefer, this benchmark can lose most leases. In OpenSSL 3.0, a
+handshake then takes about 5 ms of the node's CPU instead of 0.6 ms, and 6 ms of the client's
+instead of 1.2 ms. That is too much for the one process that reconnects 900 executors. Executors on
+separate machines are not measured.
 """
 
 import asyncio

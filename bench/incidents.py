@@ -2,10 +2,38 @@
 
 Each incident is played twice in virtual time, with the same faults. One fleet has the real kit and
 leader, with default settings. In the other, each worker has a fixed share of the tenants, as with
-`hash(id) % n`. After the chosen scenes, crash incidents are drawn at random. bench/README.md
-describes the model.
+`hash(id) % n`. After the chosen scenes, crash incidents are drawn at random.
 
 The run fails only if a tenant has two owners.
+
+Each incident lasts to the end of the run, unless its row says otherwise. Our workers have a new
+name at each start. Hashing's need no coordinator, and work through a machine's notice. A draw
+chooses two to six workers at 30 to 80 % of their capacity, their names and supervisor, how many of
+them crash, how soon, how often, and whether only with tenants.
+
+The model is the same for both systems:
+
+- Starts: A process boots in 1 s, and a tenant loads its state in 1 s. A supervisor restarts a
+  crashed process after 1 s, or in some draws after the growing delays of Kubernetes.
+- Work: A task makes a call of 0.5 s in an `in_use()` block, and then pauses for 5 s. It counts as
+  working from the end of its start until it stops, or its worker dies, blocks, hangs or has no
+  network. Work that a crash undoes is not counted.
+- Room: A worker has room for any number of tenants. Only where a share of the capacity is stated do
+  workers declare one and report loads, and demand above it is lost.
+- Crashes: In the first three rows, a new release crashes within 20 % of the stated time. Workers
+  state no `version`. The kit's crash detection reads lock files that are kept in memory for each
+  host.
+- Poison: The poison tenant counts as never working, which is part of both figures.
+- Blocked loop: The worker's requests and responses wait, but its timers run.
+- Network: Requests take no time. Over a failed link, they time out.
+- Reclaimed machine: Our worker leaves at the notice. The replacement runs 60 s after the notice, on
+  a new host.
+- Hung tasks: Every call of one process hangs, and nobody restarts it. Its heartbeats continue, and
+  tenants can still load their state there.
+- Nodes: One node, without Raft, which never fails.
+
+`python -m bench incidents SCENE --seeds 0 --trace` prints the faults, events and holds of one run,
+and `--draws A-B` plays other draws.
 """
 
 import gc

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
 
@@ -18,7 +19,7 @@ import msgspec
 from bench.cli import Result, print_result
 from bench.page import PAGE_PATH, insert_tables
 from bench.web.command import TABLES as WEB_TABLES
-from tests.rig.results import print_progress
+from tests.rig.results import Table, print_progress
 
 
 class Arguments(NamedTuple):
@@ -50,7 +51,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
         quick="rules --hours 2 --draws 1",
     ),
     "day-policies": Arguments(
-        full="policies --draws 1 --heartbeat 10 --plot docs/horizons.svg",
+        full="policies --draws 1 --heartbeat 10",
         quick=f"policies --hours 2 {_ONE_DAY}",
     ),
     **{
@@ -64,7 +65,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
             ("autoscale-doubling", "autoscale --shape doubling", f"--hours 2 {_FLAT_DAY}"),
         )
     },
-    "balance": Arguments(full="--data DIR --plot docs/balance.svg", quick=""),
+    "balance": Arguments(full="--data DIR", quick=""),
     "balance-spread": Arguments(
         full="--spread --data DIR --solver-seconds 1", quick="--spread --solver-seconds 1"
     ),
@@ -107,8 +108,11 @@ ARGUMENTS_BY_BENCHMARK: Final = {
 }
 
 PRINTED_ONLY: Final = {
+    "balance",
     "balance-spread",
+    "day-autoscale-doubling",
     "day-large",
+    "day-policies",
     "fanout",
     "fleet",
     "handoff",
@@ -116,13 +120,18 @@ PRINTED_ONLY: Final = {
     "jobs-idle",
     "jobs-list",
     "leader-busy",
+    "leader-idle",
     "load",
     "load-real",
     "stored",
     "web-documents",
+    "web-memory",
+    "web-rates",
     "web-rooms",
 }
 """The runs that have no table on the page, because no claim or advice rests on them."""
+_PRINTED_TABLES: Final = {"errors-others", "skew-latency"}
+"""Further tables that stay off the page, of runs that have one there."""
 
 
 def select_runs(names: Sequence[str]) -> list[str]:
@@ -133,6 +142,14 @@ def select_runs(names: Sequence[str]) -> list[str]:
         for run in ARGUMENTS_BY_BENCHMARK
         if name in {run, run.partition("-")[0]}
     ]
+
+
+def _for_page(result: Result) -> Result:
+    """Return the part of a result that the page shows, which has no earlier release's figures."""
+    tables = {name: table for name, table in result.tables.items() if name not in _PRINTED_TABLES}
+    if both := tables.get("compare"):
+        tables["compare"] = Table(both.head[:2], [line[:2] for line in both.lines])
+    return replace(result, tables=tables)
 
 
 def run_and_update_page(name: str, *, is_quick: bool, paths: Mapping[str, Path | None]) -> bool:
@@ -160,7 +177,7 @@ def run_and_update_page(name: str, *, is_quick: bool, paths: Mapping[str, Path |
     if name in PRINTED_ONLY:
         return True
     # A quick run does not write the page, but still checks that each table has a section there.
-    page = insert_tables(PAGE_PATH.read_text(encoding="utf-8"), result, command)
+    page = insert_tables(PAGE_PATH.read_text(encoding="utf-8"), _for_page(result), command)
     if not is_quick:
         PAGE_PATH.write_text(page, encoding="utf-8")
     return True

@@ -7,6 +7,20 @@ in bold. `python -m bench day` compares the methods on changing loads.
 
 The results do not depend on the machine. By default, the loads come from the data files that ship
 with the project.
+
+Any rule balances better if it may move more, so each runs at several tolerances. Each starts from
+hashing and runs until it stops. Moves take no time. Each row ends with its thresholds, as multiples
+of the mean load:
+
+- Ours: urgent moves, as after a change of the fleet, and then fine tuning. `start_gap`, `stop_gap`.
+- Our fine tuning: the second planner alone, as in a fleet that has not changed.
+- Uber: hot, cold. Its *guard* forbids a move that makes the target hot.
+- Mergify: high mark, low mark, least gain of a move.
+
+Many of our moves are those of idle shards, which even out the counts but not the load.
+
+`--data DIR` compares the rules on your own `key,load` files, and `--cases` lists each case beside a
+solver's result.
 """
 
 from collections.abc import Sequence

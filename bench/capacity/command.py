@@ -6,6 +6,10 @@
 - The part `largest` does so with configs/large-fleet.toml, and also crashes executors.
 
 Together the parts take up to 15 minutes, and need 20,000 open files.
+
+Real executors have 100 shards each. Simulated ones send the same heartbeats, reports and long
+polls, and have 10 shards each in `rest`. In the other parts, 100 join each second. No router is
+attached. All rounds of `largest` use the same running fleet.
 """
 
 from collections.abc import Sequence

@@ -5,6 +5,20 @@ worker. Each side runs its own nodes and kit on the installed packages, and the 
 ratio is the median over those pairs of turns: above 1, the working tree is slower.
 
 `--only middleware` measures light web requests at full speed instead.
+
+- Heartbeat, lookup: 64 simulated clients send to the leader of three nodes. The figure is the CPU
+  time of its event loop.
+- Long poll: One router waits at the leader, and a shard is parked or unparked.
+- Drain: One of three real workers is drained over HTTP, under the default policy. Tasks start and
+  stop at once.
+- Second worker: As in the README, on `local://`, timed from the worker's join. If the commit's
+  README does not use `local://`, both sides use one ordinary node.
+
+A drain or fill of over 45 s is shown as `inf`. The ratio of a single pair of drains varies from 0.6
+to 1.3.
+
+`--only middleware` prints another table: the rate and the p99 of light requests at full speed. One
+or two uvicorn workers serve the counter for 200 keys, over 32 or 256 connections, in turns of 1 s.
 """
 
 import asyncio

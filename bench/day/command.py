@@ -20,6 +20,31 @@ the two days in bench/data are played. For three hours, a file could begin:
 
 Each figure is a mean over draws: the day itself, and then nine tenths of its rows in another order.
 Moves and moved load are per day, the latter as a multiple of the fleet's mean total load.
+
+Every 10 s is judged by the load of that moment. Uber's and Mergify's rules start from hashing.
+Uber's has the settings of Cadence's code, and so no guard against a move that makes its target hot.
+The loads of `--days` are rescaled, and hashing uses row numbers in place of the keys. The model has
+these limits:
+
+- Moves take no time and cost nothing, and load is constant within each step of the data. Both
+  favour rules that react quickly.
+- Nothing fails, and demand above an executor's capacity is dropped instead of queued.
+- Heartbeats come every 10 s instead of 2 s, which makes a run three times as fast.
+- One move changes the rest of a run, so small differences rank nothing. The moved load varies most,
+  because a single shard in a burst can outweigh all other moves. The two Azure days come from one
+  trace.
+
+In `executors`, the mean demand fills five executors, so sizes are tried from six upwards. Hashing
+is the mean of 20 random placements for each draw.
+
+In `autoscale`, the model reads the leader's own figures every 15 s, without the delay of a scrape,
+and an added executor joins after 30 s. The autoscaler by CPU use aims for 68 %, at the pace of
+`scaled-object.yaml`. The fixed fleet has that file's mean size, rounded. Our balancer runs in all
+of them. With `--shape doubling`:
+
+For a sudden rise, all loads double after 90 minutes, and the fixed fleet has the mean size before
+that. The load is *served* from the first minute with at most 1 % of avoidable demand above
+capacity.
 """
 
 import argparse

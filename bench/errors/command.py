@@ -1,7 +1,36 @@
 """Counts the web requests that fail in an incident, beside HAProxy's consistent hashing.
 
-Each run starts HAProxy and four uvicorn servers, and for our side a node. bench/README.md describes
-the method. The benchmark fails if one of our keys has two owners.
+Each run starts HAProxy and four uvicorn servers, and for our side a node. The benchmark fails if
+one of our keys has two owners.
+
+Four uvicorn servers with one worker each run behind the manual's HAProxy, which takes a host out
+after two failed checks, a second apart. Every system has the same application and the same check.
+With *hashing*, HAProxy hashes the path consistently, and there is no middleware. Ours get round
+robin, and have `shard_count=256` and one node with default settings. By default, only HAProxy calls
+the application's check. With `health=`, the middleware calls it too.
+
+A caller sends 20 requests a second for 40 keys in shuffled order, and each worker has ten of those
+keys at first. A request fails unless it gets status 200 within 5 s, and is not retried. An incident
+begins with the measured minute and lasts to its end, unless its row says otherwise. *Its last
+failure* is the time of the last failed request with `health=`.
+
+On a busy machine, the rows with crashes or a stopped node are worse for us, because our processes
+import more and so restart more slowly.
+
+The *other keys* are those that began on a healthy worker. With a key that kills its worker, they
+are the other 39.
+
+- Hosts: Each worker has its own `host` and `TMPDIR`. A process that ends is started again after
+  1 s. Six sites run at a time.
+- Application: A handler waits 50 ms. A key's state is an object in memory, which costs nothing to
+  load and is not saved.
+- Release: A fifth worker with a new `version` responds with 500 and fails its check. An old one
+  gets SIGTERM after 15 s.
+- Crashes: The worker is killed at once, and then 3 s after each time that it has opened its port.
+- Outage: The node is killed, and restarts from its journal. Hashing has none, so nothing happens to
+  it.
+- Two owners: A response names the object that served it. A key counts if one object served it both
+  before and after another. One such key on our side fails the run.
 """
 
 import asyncio

@@ -6,6 +6,13 @@ busy  100 namespaces. One has 100,000 shards, 500 executors, a ceiling and 1,000
 idle  1,000 namespaces in which nothing changes serve lookups and /metrics.
 
 An election, a lapsed lease or a failed read fails the run.
+
+In `idle`:
+
+Three nodes with journals have 1,000 namespaces, which is the limit, with ten shards each and the
+default policy. Their CPU use is measured for 30 s without executors, and for 30 s with a simulated
+executor in each namespace. For another 30 s, the leader also serves up to 50 lookups a second, and
+`/metrics` every 5 s.
 """
 
 from collections.abc import Sequence

@@ -3,6 +3,53 @@
 All systems get the same jobs. A scene is written as NAME, or as NAME:SECONDS to set how long a
 tenant takes to start (default 0.05). Runs use virtual time unless you pass --real.
 `generated` draws another scene from each seed, and reports means.
+
+The systems:
+
+- Ours: A task per tenant with a recorder, the default policy and no `move_cost_s`. It does not know
+  when its jobs were due.
+- Locks: PostgreSQL's advisory locks, with equal numbers of tenants.
+- Shedding locks: The same, but once a second, a worker whose oldest job is halfway to being late
+  unlocks 1 % of its tenants, and at least one. It keeps its busiest, and unlocks the next. The
+  idlest worker takes them, and both then shed nothing for four start times.
+- Queue: `FOR UPDATE SKIP LOCKED` on a row per tenant. Tenants have no owner, and so no state in
+  memory.
+
+In `generated`:
+
+Each seed draws 2 to 30 workers that are 40 to 90 % busy, 10 to 2,000 unequal tenants, jobs of 5 ms
+to 2 s, and starts of up to 5 s. It adds one to three changes: steps, ramps, bursts, spikes, a
+busier group, a slower worker, a crash or a deploy. Demand stays under 95 %. In a fifth of the
+scenes, caches are cold after a move. In a fifth, workers report `backlog`, and in half of those the
+kit sees none of the jobs' time. A job is late after 1 s plus four job lengths.
+
+Runs use virtual time, and score 150 s after a warm-up of 120 s. In three of ten scenes, the warm-up
+is 240 s longer, and has bursts that end before the scoring. The kit and the leader are real, but
+the jobs, their measurement and the other systems are models. The model of a worker omits the event
+loop's turns, so on a full real worker, a move takes longer. Our constants and the two numbers of
+shedding locks were tuned on seeds below 300. Cells are means, and moves include those that deploys
+and crashes force. The last column is in percentage points, with its standard error.
+
+The named scenes are regression checks, because three seeds are too few to rank systems. Shedding
+locks win most of those with quick starts, because they react sooner and never back off.
+
+Unless a scene says otherwise, the 72 heaviest tenants of `mergify_like.csv` use 70 % of six
+workers. Jobs take 25 ms, arrive at random and are late after 1 s. A move pauses a tenant for 50 ms.
+Cells are medians of the seeds 11 to 13.
+
+In `slow_caches`, 240 tenants use 75 % of 16 workers before the step. After a move, a tenant's jobs
+take twice as long, and the excess fades to 1/e in a minute. One move can thus cause the next.
+Shedding locks wait 80 s after a move there, which was the best of eleven waits on the seeds 100 to
+109. Our shared wait was developed on a nearly identical scene with seed 11. The queue's model has
+no cache.
+
+`--real` plays a scene on real processes. Their jobs block the event loop without computing, so that
+all systems can run together. With `--quota`, jobs compute under a CPU limit instead. The kit uses
+more of a very small quota than locks do. That can take a fleet above 90 %, where relief finds no
+room, and shedding locks then do better.
+
+`--plot` draws the jobs' delay. A job that never began counts with its wait until the end, so a line
+can fall there without a recovery.
 """
 
 import argparse

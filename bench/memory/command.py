@@ -1,8 +1,24 @@
 """Counts the kills for memory in a fleet that fits: with hashing, by default and with a limit.
 
 Each run starts three real workers, and for our side a node. A worker is killed when it exceeds its
-limit. The scene `crawl` instead measures the peak of one web worker. bench/README.md describes the
-method.
+limit. The scene `crawl` instead measures the peak of one web worker.
+
+Three real workers run 24 tenants, each with a task that keeps 5 to 20 MiB of rows in memory. The
+benchmark reads their resident memory every 30 ms, and kills a worker above 190 MiB. That counts
+about 14 MiB of mapped files, which a container's kernel could drop. A killed worker is started
+again after 1 s. *Time lost* is the share of the tenants' time, over 70 s, in which they were not
+loaded in a live worker. Six fleets run at a time, on a machine that runs nothing else.
+
+With *hashing*, each worker has a fixed third of the tenants and exactly a third of their memory,
+which a real hash would not achieve. Without the kit, it is also 25 MiB smaller. Ours have one node
+with default settings, and their tenants report equal loads. In the first scene, two of the smallest
+report twenty times as much, but no tenant uses the CPU, so balancing gains nothing. The deploy
+stops the next worker 10 s after each start. No limit is enforced during the first start, in which
+no tenant's size is known yet.
+
+The crawl reads 150 documents once each, eight a second, from one web worker that is never killed. A
+document is 1 MB as JSON. With hashing, the worker keeps them all. Ours have a shard for each, with
+`idle_timeout_s=600`, and the limit is 400 MiB.
 """
 
 import asyncio

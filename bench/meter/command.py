@@ -4,6 +4,9 @@ Five tenants of three kinds run the same code on one real worker. One has few la
 many small ones, and three wait before each small item. A kind's true cost is the process's CPU time
 when it runs alone, less that of the idle process. Then all run the same items together. The noise
 is the difference between the true costs of two rounds.
+
+An item validates JSON rows with pydantic, or changes one row of a stored value. The waiting tenants
+wait 0.4 s before each, and each kind runs alone for 1.5 s.
 """
 
 import asyncio

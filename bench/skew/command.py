@@ -1,8 +1,54 @@
 """Counts slow and failed web requests under skewed traffic, beside HAProxy's hashing.
 
 A run is one draw of one scene, in which all systems get the same requests at the same time.
-bench/README.md describes the method. A run whose caller fell behind its schedule is void, and is
-played once more. If it is void again, the benchmark fails.
+A run whose caller fell behind its schedule is void, and is played once more.
+If it is void again, the benchmark fails.
+
+Four uvicorn servers with one worker each run behind the manual's HAProxy, and the traffic needs
+70 % of their capacity. All systems run side by side and get the same requests, which arrive at
+random times whether or not earlier ones are answered. A run has 30 s of warm-up, and 90 s that are
+measured. Each cell has three *draws*, which differ in the keys' names, costs and arrivals.
+
+The systems:
+
+- Hashing: HAProxy hashes the path consistently. Every server has weight 100, which evens out the
+  ring. Its check only opens a connection, so a busy server keeps its keys.
+- Bounded loads: The same with `hash-balance-factor 150`. A server that has 1.5 times the mean
+  number of running requests is skipped for another on the ring.
+- Ours: HAProxy uses round robin, and the middleware forwards to the owner. Each key is a shard, and
+  one node has default settings. In the scenes with a pool, `max_concurrent_requests` is the pool's
+  size.
+
+`--systems` can add `release`, the last release. The scenes:
+
+- A key turns hot: After the warm-up, one light key needs 0.65 workers. A request holds the event
+  loop for 60 ms on average.
+- A key needs 1.3 workers: The same, but no single owner can serve that key. There are 40 keys, and
+  no other needs over 0.3 workers.
+- WebSocket messages: As the first scene, with one connection for each key. After a close, the
+  caller reconnects and repeats its unanswered messages.
+- A pool: A key turns hot. A request holds one of its worker's 4 slots for 300 ms on average, and
+  leaves the event loop free.
+- A pool, answers of 2 s: The same with 8 slots, so a busy key's requests nearly always overlap.
+- Steady skew: Requests hold the event loop, and nothing changes after the warm-up.
+- An added worker: The same traffic, but half of it in the warm-up. Three workers serve it until the
+  fourth joins, 15 s into the measurement.
+
+Further details:
+
+- Keys: 100 keys have rates that follow Zipf's law, up to a load of 0.6 workers. A key's requests
+  cost half, once or twice the typical time (with answers of 2 s, the factor is 1.5), and each
+  varies by up to half.
+- Application: Handlers sleep instead of computing, so the workers do not compete for cores. A key
+  has no state to load, which favours both our moves and bounded loads.
+- Machine: Three runs play at a time, and no process is launched while they do. Other work on the
+  machine makes our figures worse.
+- Void runs: A latency counts from the time at which the request was due. If the caller sends a
+  measured request over 0.25 s late, the run is void and is played once more, which the caption
+  reports.
+
+In the latencies, a failed request counts as its time limit. A *change of worker* is a response from
+another worker than the key's previous one. For us, that is a move.
 """
 
 import asyncio
@@ -159,7 +205,8 @@ def main(argv: Sequence[str]) -> int:
     parser = make_parser("skew", __doc__)
     parser.epilog = "\n".join(f"{name:10} {scene.label}" for name, scene in SCENES.items())
     parser.add_argument("names", nargs="*", metavar="SCENE", help="listed below; default: all")
-    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=list(SYSTEMS))
+    current = [name for name in SYSTEMS if name != "release"]
+    parser.add_argument("--systems", nargs="+", choices=SYSTEMS, default=current)
     parser.add_argument("--quick", action="store_true", help="one short draw")
     parser.add_argument("--draws", type=positive_int, help=f"of each scene; default {DRAWS}")
     parser.add_argument(

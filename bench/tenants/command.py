@@ -7,6 +7,23 @@ workers does a job after another has started that tenant. `inf` means that a fle
 - polling: a deploy, with tenants that do a job each second
 - large: the first start, idle cost and an added worker, with ten times the tenants
 - faults: a partitioned worker, and the loss of the leader or the database's primary
+
+Four workers run the programs of `bench/tenants/workers/`. Every lease is 10 s, and every server
+syncs its data to disk.
+
+- Ours: three nodes with the default policy, and the manual's worker.
+- PostgreSQL: one server. A worker takes session advisory locks up to an exact share. It checks each
+  second, and after a `NOTIFY`.
+- Redis: one server. A worker chooses tenants by rendezvous hashing, and ties their locks to its
+  lease. It checks each second, and after a published change.
+
+A tenant does one tiny job every 10 s, and starts and stops at no cost. A fleet is *even* when each
+worker has 85 % of its share. Times after a worker's start exclude Python's imports. All workers
+share one machine: the loss of a whole machine takes as long as a partition.
+
+- The deploy restarts each worker under its name, with pauses of 5 s.
+- The partition stalls one worker's connections for 20 s, without closing them.
+- A lost primary's replica is promoted at once, so the databases' figures omit failure detection.
 """
 
 from collections import Counter

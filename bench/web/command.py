@@ -24,6 +24,80 @@ fails on a wrong or lost count, and the other parts still run.
 - new: throughput when every request is for a new key
 - memory: a worker's memory and garbage collection pauses with 10,000 keys
 - max-bytes: by how much a worker grows for each byte of `max_bytes`, for six kinds of values
+
+The applications use FastAPI under uvicorn, with 2 workers unless a row says otherwise. Ours add the
+middleware with default options and `local://`. A `SqlStore` responds after its save, unless the row
+says that it *responds first*. That is `respond_before_save=True`, for comparisons with a Redis that
+does not wait for a disk either. It has `shard_count=256` unless a row says otherwise, and a
+generator has one shard per key. The others use redis-py's `redis.asyncio` with hiredis, or asyncpg.
+Redis stores nothing on disk. A lost or repeated count or message fails the run.
+
+In the tables with a column *Our rate ÷ theirs*, the two sides take turns in five rounds of 2 s, at
+full speed. 32 callers, spread evenly over the workers, pick among 200 keys that are already
+running. CPU is that of all server processes: the workers, the database, the coordinator's node and
+the proxy. Ratios are taken within a round, and one above 1 favours the middleware. Rates also
+depend on the callers, which share the cores.
+
+Behind HAProxy, each server has one worker. Our side learns the owners, and the other uses round
+robin.
+
+In the parts with documents:
+
+Each request changes one item of its key's JSON document. The Redis application decodes the document
+into msgspec structs, and writes it back with a Lua script that checks its version. It retries after
+a conflict. Data that fits Redis's own types, such as a hash field per item, needs no such rewrite:
+see the counters.
+
+In `rates`:
+
+Here the `SqlStore` responds first, and has `max_bytes` of 64 MiB. It saves each changed document
+about once a second, so its advantage depends on the changes per key. `commit-large` has the same
+documents with the default.
+
+The applications get 50 changes per second to documents of 200 KB. These are shared by 500, 100, 25
+or 5 keys, all in memory. Requests arrive at random times, whether or not earlier ones have been
+answered. The three applications take turns of 4 s, each after 1.5 s of the same traffic.
+
+CPU is that of the workers, the database and the coordinator's node. It includes the deferred saves,
+and the heartbeats and other idle work, which the last rows show alone. A higher total rate would
+spread that idle cost over more requests. The turns are too short to include a fair share of
+PostgreSQL's checkpoints and vacuuming. Our responses do not wait for the save, so a worker's crash
+loses about a second of changes. The caption says where the CPU breaks even.
+
+In the parts with commits:
+
+The database commits each increment to disk before the response. Our handler only changes its value,
+and half of its requests are forwarded. The other runs one prepared `UPDATE ... RETURNING` in
+PostgreSQL, with 10 connections per worker. *Database's CPU* is that of PostgreSQL's processes, for
+each request. The further rows differ from *Many keys* as follows, and have turns of 1 s.
+
+- 1 ms to the database: A proxy delays each round trip. It shares the cores, but its CPU is not
+  counted.
+- Routed to the owner: Both sides are behind HAProxy, and ours forwards nothing.
+- One caller: No request shares a write, and the rate is the inverse of the latency.
+- Values of 200 KB: 100 of the documents. We write the whole value. The other side changes one item
+  with `jsonb_set`. Both compress with lz4.
+- SQLite: Both sides use a file in WAL mode. The other runs its statements in one thread per worker.
+- `def` handlers: The other side uses psycopg's pool.
+- A POST that changes nothing: It returns the count, which the other side reads with a `SELECT`.
+
+In `memory`:
+
+One worker gets one change for each of 10,000 new keys, the default `max_keys`, and keeps them all.
+Its `SqlStore` responds first, and has `max_bytes` of 64 MiB. Each 100 bytes of a value are an
+object that contains a list. Python's garbage collector visits those, and stops the worker while it
+does. Values with fewer containers cause shorter pauses.
+
+The worker is filled once for each row. Its resident memory and the longest collection during the
+fill are therefore single measurements. A full collection is then forced three times.
+
+In `max-bytes`:
+
+One worker gets one change for each of 20 new keys a second. Each value is 200 KB of JSON, and the
+values add up to twice `max_bytes`, so the worker must drop some. *Peak* is its highest resident
+memory, and *growth* the part of that since its start. A new worker is filled once for each limit,
+so each cell is a single measurement. The default is 16 MiB. The store responds first, and keys stay
+above the limit until they are saved, so larger values or a faster caller add to the peak.
 """
 
 import dataclasses

@@ -86,9 +86,9 @@ def test_the_drawn_incidents_match():
 
 def test_the_slow_requests_beside_a_hot_key_match():
     row = result("skewed-web-traffic")
-    hashing, bounded, _, ours, *_ = cells("skew", "A key turns hot: other keys")
+    hashing, bounded, ours, *_ = cells("skew", "A key turns hot: other keys")
     assert f"| {ours} of the other keys' requests are slow or fail, against {hashing} with" in row
-    hashing, bounded_in_pool, _, default, limited = cells("skew", "A pool: other keys")
+    hashing, bounded_in_pool, default, limited = cells("skew", "A pool: other keys")
     assert f"it is {limited} with `max_concurrent_requests`, and no better than hashing" in row
     assert float(default.removesuffix(" %")) >= float(hashing.removesuffix(" %"))
     assert f"win**, with {bounded} and {bounded_in_pool}." in row

@@ -79,6 +79,25 @@ def test_a_run_without_a_section_prints_its_table(monkeypatch, capsys, status):
     assert "| Routers |" in capsys.readouterr().out
 
 
+@pytest.mark.parametrize(
+    ("tables", "row"),
+    [
+        (["compare"], "| a | new |"),
+        (["errors", "errors-others"], "| a | new | other |"),
+        (["skew", "skew-latency"], "| a | new | other |"),
+    ],
+)
+def test_a_run_prints_more_than_the_page_shows(tmp_path, monkeypatch, capsys, tables, row):
+    result = Result(dict.fromkeys(tables, Table(["", "1", "2"], [["a", "new", "other"]])))
+    process = SimpleNamespace(returncode=0, stdout=msgspec.json.encode(result))
+    page = PAGE_PATH.copy_into(tmp_path)
+    monkeypatch.setattr(suite, "PAGE_PATH", page)
+    monkeypatch.setattr(suite, "subprocess", SimpleNamespace(run=lambda *_, **__: process, PIPE=0))
+    assert main(["all", tables[0]]) == 0
+    assert page.read_text().splitlines().count(row) == 1
+    assert capsys.readouterr().out.count("| a | new | other |") == len(tables)
+
+
 @pytest.mark.parametrize("name", COMMANDS)
 def test_every_command_has_help(name, capsys):
     with pytest.raises(SystemExit, match=r"^0$"):
@@ -134,6 +153,7 @@ def test_a_table_may_need_data_whose_path_stays_off_the_page(tmp_path, monkeypat
     monkeypatch.setattr(suite, "PAGE_PATH", page)
     monkeypatch.setattr(suite, "subprocess", SimpleNamespace(run=run, PIPE=None))
     monkeypatch.setattr(suite, "select_runs", list)
+    monkeypatch.setattr(suite, "PRINTED_ONLY", set())
     assert main(["all", name]) == 0
     assert commands == []
     assert main(["all", name, option, "/private/loads"]) == 0

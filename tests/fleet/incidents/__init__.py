@@ -3,5 +3,5 @@
     outcome = play(partial(scenes.bad_release, uptime_s=3), Setup(names="fixed", duration_s=180))
     assert outcome.ours.lost <= outcome.hashing.lost / 2
 
-`python -m bench incidents` publishes the results. The model is described in bench/README.md.
+`python -m bench incidents` publishes the results, and its `--help` describes the model.
 """
