@@ -102,7 +102,6 @@ nav:
   - Write a web service:
       - docs/web/web.md
       - docs/web/stored.md
-      - docs/web/overload.md
       - docs/web/recipes.md
       - docs/web/web-deployment.md
       - docs/web/middleware.md
