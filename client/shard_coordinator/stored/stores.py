@@ -73,21 +73,27 @@ class Stored[T]:
     An `Executor` takes it as `state` too, or calls `open` and `use`. Coroutine functions run on the
     event loop, and plain ones in threads. `pickle` detects changes and copies values.
 
+    Two saves of one key never run at once. The first awaited save after a load is always made,
+    because `load` may have returned a default. Unused keys are searched for changes too, at about
+    650 KB a second in all. Each key costs about 3.5 KB beside its value.
+
     Args:
         load: `load(shard, key)` returns the value.
         save: `save(shard, key, value)` stores a copy of it. It is retried if it raises.
-        save_many: Replaces `save`. Takes a list of `Change`.
+        save_many: Replaces `save`. Takes a list of up to 500 `Change`. If it raises, it is called
+            again with smaller lists.
         delete: `delete(shard, key)` removes the key, for `StoredValue.delete`. It may be repeated,
             and is retried unless it raises `Refused`.
         encode: `encode(value)` returns bytes, or anything else that `pickle` can copy.
         decode: `decode(data)` makes a value from the result of `encode`.
         fenced: Whether `load` and `save` use a fence. If so, saves go on after the lease has ended.
-        concurrency: How many loads, and how many saves, run at a time.
+        concurrency: How many loads, and how many saves, run at a time. Defaults to 32.
         respond_before_save: Lets the middleware report a success whose change is not saved yet,
             and can still be lost. No response then waits.
         show_unsaved: Lets a response to GET, HEAD or OPTIONS show a change for whose save another
             request still waits. A key can then be read during an outage, but that change can be
-            lost.
+            lost. Otherwise such a read gets 503 after `timeout_s` if it is streamed, after 3 times
+            as long with your own `save`, and after 30 times as long in a `SqlStore`.
         save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
@@ -209,10 +215,17 @@ class Stored[T]:
     ) -> AsyncIterator[StoredValue[T]]:
         """Load a key of an open shard if necessary, and keep it in memory during the block.
 
-        The key defaults to the shard's own. The block counts as `shard.in_use()`. Raises what
-        `load` raises, `Misdirected` if the shard is stopping, `FencedOut` if it has a newer owner,
-        and `Unavailable` while saves fail. A row that cannot be decoded raises `ValueError`. With
-        `allow_unreadable`, the block begins nevertheless, so that it can `delete` the key.
+        The key defaults to the shard's own name. With `shard_count` that is a number, so do not
+        combine the default with numeric keys.
+
+        A move waits for the block, as for `shard.in_use()`. But in a shard's task, or a background
+        task of its generator, the block counts as work for only 2 s, so that a poller can keep it
+        open. A move can then cancel it, so wrap longer work in `shard.in_use()`.
+
+        Raises what `load` raises, `Misdirected` if the shard is stopping, `FencedOut` if it has a
+        newer owner, and `Unavailable` while saves fail. A row that cannot be decoded raises
+        `ValueError`. With `allow_unreadable`, the block begins nevertheless, so that it can
+        `delete` the key.
 
         A key of another shard is read from the store for each block, and a change is saved before
         the block ends. If that shard may be using the key, a change raises `Misdirected`.
@@ -386,6 +399,27 @@ def _require_functions(**functions: object) -> None:
 
 class SqlStore[Value = Any](Stored[Value]):
     """A `Stored` that keeps its values as JSON, in a fenced table that it creates.
+
+    A database call may take half of `timeout_s`, at least 5 s, plus a second per megabyte written.
+    Rows stay valid if `shard_count` changes.
+
+    Each save checks that the value would load as an equal one. That uses its `==`, and so misses a
+    field with `compare=False`. A plain value of 8 KiB or more is searched for tuples, UUIDs and
+    enums only at its first write after a load, and at every 64th. A NaN, an infinity, an integer
+    above 64 bits or a lone surrogate slows the whole value down.
+
+    A `type` alias or a `NewType` behaves like the type that it stands for. Outside a Pydantic
+    class, an alias can contain itself only through a record. An `OrderedDict` loads as a dict
+    unless it is declared. A type that forbids unknown fields cannot load a row that has one.
+
+    Inside another value, a Pydantic dataclass is validated only if it has a field that it excludes
+    or has a serializer for. Rows of such a type begin with a space. In a row without it, a record
+    that Pydantic rejects is loaded without validation, because it may be older than its serializer.
+    A validator that decrypts must therefore reject a clear text, or return it unchanged.
+
+    `encode` may give other bytes each time, provided that `pickle` can read all that it saves.
+    Otherwise the log says `value_always_changed`, the keys are written every second, and stops
+    fail. Register such a type: `copyreg.pickle(Doc, lambda doc: (decode, (doc.get_update(),)))`.
 
     Args:
         url: `sqlite:///FILE` for one machine. For several, `postgresql://USER:PASSWORD@HOST/NAME`,
