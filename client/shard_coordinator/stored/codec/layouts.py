@@ -6,6 +6,7 @@ are therefore handled together as a `Column`, mostly by loops that run in C.
 
 import contextlib
 import functools
+import operator
 from collections.abc import Iterator, Mapping
 from itertools import chain, compress, repeat
 from typing import Any, Final, NamedTuple
@@ -17,6 +18,7 @@ from shard_coordinator.stored.codec.parts import (
     MISSING,
     SEQUENCES,
     find_step,
+    is_container,
     parts_of,
     saved_fields,
     without_root_model,
@@ -57,6 +59,10 @@ class Layout:
         self.unmatched.clear()
         for column in self.columns:
             column.forms.clear()
+
+    def is_current(self, value: Any) -> bool:
+        """Whether each part is still in its place in the value. In doubt, it is not."""
+        return without_root_model(value) is self.root and all(map(_is_in_place, self.columns[1:]))
 
     def ids(self) -> Iterator[int]:
         """Yield the `id` of each record and container."""
@@ -143,6 +149,23 @@ def forms_by_step(column: Column) -> list[dict[Any, Any]]:
     if isinstance(column.forms[0], dict):
         return column.forms
     return list(map(dict, map(enumerate, column.forms)))
+
+
+def _is_in_place(column: Column) -> bool:
+    parents, steps = column.parents, column.steps
+    found: Iterator[Any]
+    if isinstance(parents[0], dict):
+        found = map(dict.get, parents, steps)
+    elif isinstance(parents[0], list | tuple):
+        found = map(operator.getitem, parents, steps)
+    elif is_container(parents[0]):
+        return False
+    else:
+        attributes = {one.step: one.attribute for one in saved_fields(parents[0].__class__)}
+        found = map(getattr, parents, map(attributes.get, steps, steps), repeat(None))
+    with contextlib.suppress(IndexError):
+        return all(map(operator.is_, found, column.parts))
+    return False
 
 
 def _nested_by_class(column: Column) -> Iterator[Column]:

@@ -57,7 +57,7 @@ class TypedKey(Codec):
         bare = self._typed.encode(value)
         if self._typed.has_serializers:
             self._review_repeatable(value, bare)
-        return self._last[1] if bare == self._last[0] else self._new_snapshot(value, bare)
+        return self._snapshot(value, bare)
 
     def _review_repeatable(self, value: Any, bare: bytes) -> None:
         """Forget that a snapshot was repeatable, unless a change of the value explains new bytes.
@@ -72,8 +72,8 @@ class TypedKey(Codec):
             if before is None or digest in (None, before[1]):
                 self._repeatable = None
 
-    def _new_snapshot(self, value: Any, bare: bytes) -> bytes:  # noqa: ARG002 - for the subclass
-        return bare
+    def _snapshot(self, value: Any, bare: bytes) -> bytes:  # noqa: ARG002 - for the subclass
+        return self._last[1] if bare == self._last[0] else bare
 
     def remember(self, bare: bytes, snapshot: bytes) -> bytes:
         """Return the snapshot, and use it for as long as the value is encoded as `bare`."""
@@ -153,8 +153,11 @@ class KeyWithUnknownFields(TypedKey):
 
         return restore
 
-    def _new_snapshot(self, value: Any, bare: bytes) -> bytes:
-        return self.remember(bare, self._add_fields(value, bare))
+    def _snapshot(self, value: Any, bare: bytes) -> bytes:
+        if bare != self._last[0]:
+            return self.remember(bare, self._add_fields(value, bare))
+        self._unknown.pass_to_copies(value, bare)
+        return self._last[1]
 
     def _add_fields(self, value: Any, bare: bytes) -> bytes:
         """Add each field that has no effect on a load.

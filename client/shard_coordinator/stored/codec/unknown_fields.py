@@ -13,6 +13,7 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import chain
 from typing import Any, Final
 
+from shard_coordinator.stored.codec import json_values
 from shard_coordinator.stored.codec.item_pairs import content_of, pair_with_originals
 from shard_coordinator.stored.codec.json_values import Path
 from shard_coordinator.stored.codec.layouts import Column, Layout, forms_by_step
@@ -118,6 +119,11 @@ class UnknownFields:
                     else:
                         form.append(fields[name])
         layout.release_document()
+
+    def pass_to_copies(self, value: Any, bare: bytes) -> None:
+        """Find the copies in an unchanged value. After an edit, they would be other records."""
+        if not (self.of_root(value) or self._layout.is_current(value)):
+            self.add_to(value, json_values.decode(bare), only=())
 
     def checkpoint(self) -> Callable[[], None]:
         """Return a function that gives the fields back to the records that have them now."""

@@ -14,6 +14,7 @@ from typing_extensions import TypedDict
 
 from shard_coordinator.stored.codec.typed_json import TypedJson
 from tests.asgi.examples import write_examples
+from tests.client.stored.codec.places import PLACES
 
 
 @dataclasses.dataclass(frozen=True)
@@ -103,6 +104,22 @@ def test_in_another_record_only_the_same_objects_keep_their_fields(carry, note):
     row = {"o": {"number": 1, "item": A}}
     row = rewritten(dict[str, order], row, lambda old: {"o": order(2, carry(old["o"].item))})
     assert row["o"]["item"].get("note") == note
+
+
+@pytest.mark.parametrize("place", ["whole", "list", "dict", "tuple", "struct", "tagged arrays"])
+def test_an_equal_copy_inherits_although_nothing_else_has_changed(place):
+    kind, around = PLACES[place](ModelItem)
+    outer = dataclasses.make_dataclass("Outer", [("inner", kind)])
+    row = json.loads(TypedJson(outer).encode(outer(around(ModelItem(sku="a")))))
+    row = json.loads(json.dumps(row).replace('"sku"', '"note": "A", "sku"'))
+    item = ModelItem(sku="a")
+    row = rewritten(
+        outer,
+        row,
+        lambda value: setattr(value, "inner", around(item)),
+        lambda _value: setattr(item, "count", 2),
+    )
+    assert '"count": 2, "note": "A"' in json.dumps(row)
 
 
 def test_each_kept_name_is_logged_once(caplog):

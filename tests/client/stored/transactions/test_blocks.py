@@ -314,9 +314,7 @@ async def test_a_refused_block_gives_a_record_its_unknown_fields_back(used):
     used.sql("""UPDATE shard_state SET value = '{"orders":[{"seat":"A","note":1}]}'""")
     async with used(type=Event) as stored:
         async with stored.transaction() as event:  # the new record inherits the note
-            event.orders = [Order("A"), Order("Z")]
-        async with stored.transaction() as event:
-            del event.orders[1]
+            event.orders = [Order("A")]
         with pytest.raises(ValueError, match="seat"):
             async with stored.transaction() as event:
                 event.orders[:] = [Order(None)]
