@@ -4,15 +4,17 @@ An edit touches only the fields that differ. A handler in a thread can change th
 moment, and a write of all fields would erase that change.
 """
 
+import contextlib
 from collections.abc import Iterable
 from itertools import chain, compress, count, filterfalse, repeat
 from operator import is_not
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator.stored.transactions.readings import are_identical, parts_among, parts_only_in
-from shard_coordinator.stored.transactions.shapes import MISSING, Lazy, Named, Shape, flatten, run
+from shard_coordinator.stored.transactions.shapes import MISSING, Lazy, Named, Shape, flatten
 
 _PLAIN_KEYS: Final = frozenset({str, bytes})  # two equal ones cannot be told apart
+_UNDO_ATTEMPTS: Final = 100  # one fails only if a thread writes within its few statements
 
 
 class ConflictError(Exception):
@@ -30,9 +32,23 @@ class Splice(NamedTuple):
         """Return the parts that the edit takes out of a part that has these fields."""
         return parts_only_in(fields[self.start : self.stop], self.children)
 
-    def inverse(self, _shape: Any, fields: Any) -> Splice:
-        """Return the edit that undoes this one in a part that has these fields."""
-        return Splice(self.start, self.start + len(self.children), fields[self.start : self.stop])
+    def inverse(self, _shape: Any, before: Any, now: Any) -> Splice:
+        """See `Write.undo`. If a thread has rearranged the range itself, that stays as it is."""
+        start, stop = self.start, self.start + len(self.children)
+        former, present = before[start : self.stop], now[start:stop]
+        later = _splice([*before[:start], *self.children, *before[self.stop :]], now)
+        if later.start >= stop:
+            return Splice(start, stop, former)
+        if later.stop <= start:  # the range has moved
+            shift = len(later.children) - (later.stop - later.start)
+            return Splice(start + shift, stop + shift, former)
+        if present and len(present) == len(self.children):
+            if are_identical(present, self.children):
+                return Splice(start, stop, former)
+            if len(former) == len(present) and len(before) == len(now):
+                items = zip(former, self.children, present, strict=True)
+                return Splice(start, stop, [old if it is ours else it for old, ours, it in items])
+        return Splice(0, 0, [])
 
     def conflict(self, before: Any, now: Any) -> str | None:
         """Name what both this edit and the step from `before` to `now` change."""
@@ -67,13 +83,16 @@ class Update(NamedTuple):
         """Return the parts that the edit takes out of their fields, or removes as keys."""
         return parts_among([*self.removed, *map(fields.get, self._touched)])
 
-    def inverse(self, shape: Any, fields: Any) -> Update:
-        """Return the edit that undoes this one in a part that has these fields."""
-        added = [name for name in self.names if name not in fields]
-        replaced_keys = set(self.removed).intersection(self.names)
-        restored = [*filter(set(self._touched).__contains__, fields)]
-        moved = list(fields) if shape.is_ordered and (self.moved or self.removed) else []
-        return Update([*added, *replaced_keys], restored, [*map(fields.get, restored)], moved)
+    def inverse(self, shape: Any, before: Any, now: Any) -> Update:
+        """See `Write.undo`."""
+        written = dict.fromkeys(self.removed, MISSING)
+        written.update(zip(self.names, self.children, strict=True))
+        intact = {name for name, child in written.items() if now.get(name, MISSING) is child}
+        added = [name for name in self.names if name in intact and name not in before]
+        replaced_keys = intact.intersection(self.removed, self.names)
+        restored = [*filter(intact.__contains__, before)]
+        moved = list(before) if shape.is_ordered and (self.moved or self.removed) else []
+        return Update([*added, *replaced_keys], restored, [*map(before.get, restored)], moved)
 
     def conflict(self, before: Any, now: Any) -> str | None:
         """Name what both this edit and the step from `before` to `now` change."""
@@ -107,8 +126,13 @@ class Write(NamedTuple):
     edit: Edit
 
     def undo(self) -> None:
-        """Give the part its former fields."""
-        run(flatten(self.edit.inverse(self.shape, self.fields).steps(self.shape, self.part)))
+        """Give the part its former fields, except those that a thread has changed since."""
+        shape, part, before, edit = self
+        for _ in range(_UNDO_ATTEMPTS):
+            now = shape.fields(part)
+            with contextlib.suppress(ConflictError):
+                make_all([Write(shape, part, now, edit.inverse(shape, before, now))])
+                return
 
 
 def make_all(writes: Iterable[Write]) -> None:

@@ -231,6 +231,35 @@ def test_a_threads_change_during_the_commit_is_not_erased(before_writes, block, 
     assert describe(shared, {}) == describe(expected, {})
 
 
+@pytest.mark.parametrize(
+    ("block", "thread"),
+    [
+        ("v['n'] = 2", "v['n'] = 3"),
+        ("v['new'] = 1", "v['new'] = 2"),
+        ("del v['n']", "v['n'] = 3"),
+        ("v['n'] = 2", "del v['n']"),
+        ("v['slots'].a = 2", "v['slots'].a = 3"),
+        ("v['list'][1] = 7", "v['list'][1] = 8"),
+        ("v['list'][::2] = 7, 7", "v['list'][1] = 8"),
+        ("v['list'][1] = 7", "v['list'][0] = 8; v['list'].append(8)"),
+        ("v['list'].append(7)", "v['list'].append(8)"),
+        ("v['list'].append(7)", "v['list'].insert(0, 8)"),
+        ("v['list'].append(7)", "v['list'].pop(0)"),
+        ("v['list'].pop()", "v['list'].pop(0)"),
+        ("v['list'].remove(2)", "v['list'].clear()"),
+        ("v['deque'].append(7)", "v['deque'].popleft()"),
+    ],
+)
+def test_a_refusal_keeps_what_a_thread_has_written_during_the_check(block, thread):
+    shared = {"first": 0, "list": [1, 2, 3], "deque": deque([1]), "slots": Slotted(1), "n": 1}
+    expected, draft = copy.deepcopy(shared), Draft(shared)
+    exec(f"v['first'] = 1; {block}", {"v": draft.value})  # noqa: S102
+    exec(thread, {"v": expected})  # noqa: S102
+    with pytest.raises(OSError):  # noqa: PT011
+        draft.apply(shared, lambda value: refuse(exec(thread, {"v": value})))  # noqa: S102
+    assert describe(shared, {}) == describe(expected, {})
+
+
 def test_no_increment_of_a_real_thread_is_lost():
     shared, increments, is_done = {"n": 0, "list": [{"n": 0}]}, Counter(), threading.Event()
 
