@@ -127,6 +127,9 @@ class Clones:
                     return parts
                 parts = unseen(parts, self.by_original)
         if copier.refusal is not None:
+            if copier.are_values(parts):
+                self._register(parts, parts)
+                return parts
             raise UncopyableError(parts[0], copier.refusal)
         clones = copier.copy(parts)
         self._register(parts, clones)

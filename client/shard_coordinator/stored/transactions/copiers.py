@@ -5,6 +5,8 @@
 - It copies a type whose *native base* is in `BLANKS` or `SEALED`. That is the nearest base class
   that keeps state which Python code cannot see. Classes on top of it can only add attributes.
 - It refuses any other type, because it could neither find nor undo the changes of its objects.
+  But it shares each object that has a hash of its value, as an `immutables.Map` has unless it
+  holds a list.
 
 The property test in `test_drafts.py` has a generator for each native base.
 """
@@ -128,6 +130,16 @@ class Copier:
         """See `sealed.py`."""
         return self.sealed is not None and self.sealed.is_reference
 
+    def are_values(self, parts: list[Any]) -> bool:
+        """Whether the parts cannot be copied, but promise by their hash never to change."""
+        if self.base in BLANKS or not _is_hashed_by_value(type(parts[0])):
+            return False
+        try:
+            run(map(hash, parts))
+        except Exception:  # noqa: BLE001 - each library has its own error
+            return False
+        return True
+
     def copy(self, parts: list[Any]) -> list[Any]:
         """Return shallow clones of parts that are not sealed."""
         kind = type(parts[0])
@@ -193,9 +205,13 @@ def _has_native_new(kind: type) -> bool:
     return isinstance(vars(kind).get("__new__"), types.BuiltinFunctionType)
 
 
+def _is_hashed_by_value(kind: Any) -> bool:
+    return kind.__hash__ not in (None, object.__hash__) and kind.__eq__ is not object.__eq__
+
+
 def _is_native_value(base: Any) -> bool:
     """Whether it is like `pydantic_core.Url`: hashed by its value, and holding no other objects."""
-    if base.__hash__ in (None, object.__hash__) or base.__eq__ is object.__eq__:
+    if not _is_hashed_by_value(base):
         return False
     is_container = hasattr(base, "__iter__") or hasattr(base, "__getitem__")
     return not (is_container or base.__flags__ & _HOLDS_OBJECTS)

@@ -5,10 +5,12 @@ therefore shared:
 
 - one without attributes, whose class declares none either;
 - a frozen record that holds only constants;
-- one that is compared by identity and holds only constants, if it is a named constant: the module
-  of its class or the class has an upper-case name for it, or its `__reduce__` returns a name.
+- one that is compared by identity and holds only constants, if its `__reduce__` returns a name;
+- one that is compared by identity and holds only texts, such as its label, if its class or the
+  module of its class has an upper-case name for it. `STOCK = Stock(10)` has such a name too.
 
-Python lets a program change even these, so `Clones` watches their attributes.
+Python lets a program change even these, so `Clones` watches their attributes. That cannot hide a
+change from other code, or tell who has made it. An object is therefore copied if in doubt.
 """
 
 import annotationlib
@@ -101,7 +103,7 @@ def _without_attributes(shape: Attributes, parts: list[Any]) -> list[Any]:
 
 def _named_constants(shape: Attributes, parts: list[Any]) -> list[Any]:
     kind: Any = type(parts[0])
-    named = _with_upper_case_name(kind, parts)
+    named = [one for one in _with_upper_case_name(kind, parts) if _holds_only_texts(shape, one)]
     if kind.__reduce__ is not object.__reduce__:
         named += filter(_is_pickled_by_name, parts)
     return _holding_constants(shape, named) if named else []
@@ -116,6 +118,10 @@ def _with_upper_case_name(kind: type, parts: list[Any]) -> list[Any]:
                 one for name, one in members.items() if name.isupper() and id(one) in part_ids
             ]
     return found
+
+
+def _holds_only_texts(shape: Attributes, part: Any) -> bool:
+    return all(type(child) is str for child in shape.children([part]))
 
 
 def _is_pickled_by_name(part: Any) -> bool:

@@ -30,6 +30,7 @@ _CONSTANT_FAMILIES: Final = {
     "numpy": "number bool_ character datetime64 dtype",
     "pandas": "Timestamp Timedelta Period Interval",
     "pandas.api.typing": "NAType",
+    "pendulum": "Duration",
     "pydantic": "AnyUrl",
     "pydantic_core": "Url MultiHostUrl",
     "re": "Pattern Match",

@@ -83,6 +83,11 @@ class Folder(pathlib.PurePosixPath):
     pass
 
 
+class FrozenBits(array.array):
+    def __hash__(self):
+        return hash(self.tobytes())
+
+
 class Mailer:
     def __init__(self):
         self.connection = array.array("i")
@@ -103,6 +108,7 @@ CONSTANTS = [
     *(ipaddress.ip_address("::1"), ipaddress.ip_network("10.0.0.0/8"), State.OPEN),
     *(pydantic.HttpUrl("http://a"), pydantic_core.Url("http://a"), UserId("a"), Folder("a")),
     *(Frozen(1, (Frozen(),)), FrozenStruct(dt.date.min), FrozenModel(a="a"), (1, frozenset("a"))),
+    *(memoryview(b"a"), FrozenBits("b", [1])),
 ]
 NO_DATA = [
     *(threading.Lock(), threading.RLock(), asyncio.Event(), asyncio.Queue(), queue.Queue()),
@@ -141,6 +147,20 @@ def test_private_attributes_are_copied_but_a_client_is_shared():
     assert draft.value.secret.get_secret_value() == "a"
     draft.apply(shared, accept)
     assert shared._index == {"a": 1}
+
+
+def test_a_record_with_an_upper_case_name_and_a_number_is_no_sentinel(monkeypatch):
+    monkeypatch.setattr(Player, "STOCK", Player(10), raising=False)
+    stock = Player.STOCK
+    drafts = []
+    for _ in range(2):  # of two keys
+        drafts.append(Draft([stock]))
+        drafts[-1].value[0].a -= 1
+    assert stock.a == 10
+    stock.b = "of other code"
+    for draft in drafts:
+        draft.discard()
+    assert (stock.a, stock.b) == (10, "of other code")
 
 
 class WithDefault:
