@@ -10,6 +10,7 @@ excludes, or gives to a serializer. Its own types, such as `HttpUrl` and `Secret
 import dataclasses
 import functools
 import sys
+from collections.abc import Sequence
 from collections.abc import Set as AbstractSet
 from typing import Any, Final
 
@@ -58,11 +59,19 @@ def custom_fields(kind: Any) -> frozenset[str]:
 def _is_custom(field: Schema, definitions: Schema) -> bool:
     """A Pydantic class in the field does not count, because it is asked by itself."""
     return any(
-        "serialization" in node
+        _has_serializer(node)
         or any(map(node.get, _EXCLUSIONS))
         or text_at(node, "type") in _PYDANTIC_ONLY
         for node in nodes(field, definitions, _is_pydantic_record)
     )
+
+
+def _has_serializer(node: Schema) -> bool:
+    """Pydantic has one for `Sequence`, which only makes a list, as msgspec does."""
+    if not isinstance(serializer := node.get("serialization"), dict):
+        return False
+    stock = adapter_of(Sequence[Any]).core_schema.get("serialization", {})
+    return "function" not in stock or serializer.get("function") is not stock["function"]
 
 
 def _is_pydantic_record(node: Schema) -> bool:

@@ -7,6 +7,7 @@ import json
 import re
 import secrets
 from collections import OrderedDict
+from collections.abc import Sequence
 from typing import Annotated, Any, NewType
 
 import msgspec
@@ -100,6 +101,23 @@ class Profile:
     valid_for: dt.timedelta
     digest: Annotated[str, pydantic.AfterValidator(lambda text: f"hash({text})")]
     password: Annotated[str, pydantic.Field(exclude=True)] = ""
+
+
+def test_a_sequence_is_no_custom_field():
+    @pydantic.dataclasses.dataclass
+    class Album:
+        pictures: Sequence[bytes]
+        left: pydantic.PositiveInt
+
+    @pydantic.dataclasses.dataclass
+    class Counted:
+        pictures: Annotated[Sequence[bytes], pydantic.PlainSerializer(len)]
+
+    album = Album([b"abc"], 1)
+    album.left = 0
+    typed, row = TypedJson(list[Album]), b'[{"pictures":["YWJj"],"left":0}]'
+    assert (saved(typed, [album]), typed.decode(row)) == (row, [album])
+    assert json.loads(TypedJson(list[Counted]).encode([Counted([b"abc"])])) == [{"pictures": 1}]
 
 
 NESTED = {name: place for name, place in PLACES.items() if name not in ("whole", "model")}
