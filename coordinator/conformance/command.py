@@ -9,6 +9,11 @@ Several copies run at once. COMMAND must:
     without buffering;
   - take about half a second for each stop, and leave on SIGTERM.
 
+It may take a minute to start, and may exit when it loses its lease. Let it listen on port 0; each
+copy has its own $TMPDIR. If a script starts it, let the script use `exec`. The leases last 7 or
+10 s. Other output is ignored. An exit ends all shards, and a killed child process ends those that
+it started, unless it wrote through /dev/stdout.
+
 The exit status is 0 if all scenarios pass, 1 if one fails, and otherwise 2.
 """
 
@@ -17,7 +22,7 @@ import asyncio
 import logging
 import signal
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import groupby
 from typing import Final
 
@@ -25,6 +30,7 @@ import msgspec
 import uvloop
 
 from coordinator.conformance import report
+from coordinator.conformance.deadline_events import DEADLINE_EVENTS
 from coordinator.conformance.results import Outcome, Result, UnusableCommandError, overall
 from coordinator.conformance.scenario import Scenario
 from coordinator.conformance.scenarios import SCENARIOS
@@ -46,6 +52,13 @@ def _scenario_names(text: str) -> list[str]:
     return names
 
 
+def _event_lines() -> Iterator[str]:
+    for title, events in DEADLINE_EVENTS.items():
+        yield f"\n{title}:"
+        for event, names in events.items():
+            yield f"  {event} ({', '.join(names) or 'no scenario'})"
+
+
 def _parser() -> argparse.ArgumentParser:
     listed = (
         f"  {rule}\n      {', '.join(scenario.name for scenario in scenarios)}"
@@ -55,7 +68,7 @@ def _parser() -> argparse.ArgumentParser:
         prog="shard-coordinator conformance",
         usage="%(prog)s [-h] [--only NAME] [--json] -- COMMAND...",
         description=__doc__,
-        epilog="\n".join(["scenarios:", *listed]),
+        epilog="\n".join(["scenarios:", *listed, *_event_lines()]),
         formatter_class=argparse.RawDescriptionHelpFormatter,
     )
     parser.add_argument(
@@ -65,7 +78,11 @@ def _parser() -> argparse.ArgumentParser:
         metavar="NAME",
         help="run only this scenario; repeat the option, or separate names by commas",
     )
-    parser.add_argument("--json", action="store_true", help="print the results as one JSON object")
+    parser.add_argument(
+        "--json",
+        action="store_true",
+        help="print the results as one JSON object, each `passed`, `failed` or `not_checked`",
+    )
     parser.add_argument(
         "command",
         nargs=argparse.REMAINDER,

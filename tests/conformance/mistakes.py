@@ -56,7 +56,7 @@ def blind_during(wait):
 
 BLOCKED_BY_HEARTBEATS = blind_during('await request("POST", "/heartbeat", heartbeat, timeoutMs)')
 
-# The keys are the events in the tables of "Keep the deadline" in docs/protocol.md.
+# The keys are the events of coordinator/conformance/deadline_events.py.
 AT_EVENTS = {
     "Your process starts, and no heartbeat has succeeded yet": [
         (

@@ -5,6 +5,7 @@ import re
 
 import pytest
 
+from coordinator.conformance.command import main
 from coordinator.conformance.results import Outcome
 from coordinator.conformance.scenario import NOT_COVERED
 from coordinator.conformance.scenarios import SCENARIOS
@@ -30,11 +31,12 @@ def test_each_rule_of_the_protocol_has_a_scenario_or_is_listed_as_not_covered():
     assert named == set(re.findall(r"^(\d+)\. ", section, re.MULTILINE))
 
 
-def test_each_event_in_the_protocol_has_a_mistake_for_each_of_its_scenarios():
-    page = (ROOT / "docs/protocol.md").read_text()
-    section = page.partition("### Keep the deadline")[2].partition("\n#")[0]
-    rows = re.findall(r"^\| (.+) \| (`.+`) \|$", section, re.MULTILINE)
-    listed = {event: set(re.findall(r"\w+", names)) for event, names in rows}
+def test_each_event_in_the_help_has_a_mistake_for_each_of_its_scenarios(capsys):
+    with pytest.raises(SystemExit):
+        main(["--help"])
+    events = capsys.readouterr().out.partition("do not gain time when:")[2]
+    rows = re.findall(r"^  (.+) \(((?:\w+, )*\w+)\)$", events, re.MULTILINE)
+    listed = {event: set(names.split(", ")) for event, names in rows}
     assert listed == {event: {name for name, *_ in rows} for event, rows in AT_EVENTS.items()}
 
 
