@@ -27,15 +27,13 @@ async def test_the_tutorial_prints_what_it_shows(tmp_path):
     executor.write_text(
         f"import sys; sys.stdout.reconfigure(line_buffering=True)\n{executor.read_text()}"
     )
-    endpoint = on_free_ports("127.0.0.1:7070")
     page = on_free_ports((ROOT / "docs/tutorial.md").read_text())
     page = page[: page.index("## Balance by CPU use")]  # tests/test_readme.py runs the rest
-    page = page.replace(" dev &", f" dev --port {endpoint.partition(':')[2]} &")
-    variables = {"SHARDCTL_ENDPOINTS": endpoint, "XDG_STATE_HOME": str(tmp_path)}
-    async with open_shell(folder, **variables) as shell:
+    async with open_shell(folder) as shell:
         for command, output in transcripts(page):
             await shell.run(command, output)
         lines = shell.lines()
+    assert "Traceback" not in "".join(lines)
     # The drain stopped the shard before its next owner started it.
     assert lines.index("a stops initech") < lines.index("b starts initech")
     # The killed executor never stopped this shard, and the killed leader did not restart it.
