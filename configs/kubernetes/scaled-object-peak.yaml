@@ -2,6 +2,7 @@
 # full while their loads are low. It follows every rise of `executors_needed` at once, and so resizes
 # the fleet more often. See "Autoscaling" in docs/placement.md.
 # Needs KEDA 2.10 or later. First remove `replicas` from the Deployment, as that page describes.
+# The header of scaled-object.yaml says how to adapt both files.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

@@ -1,6 +1,21 @@
 # Scales the executors of the namespace `orders` with KEDA. See "Autoscaling" in docs/placement.md.
 # If the namespace has a ceiling, use scaled-object-peak.yaml instead.
 # Needs KEDA 2.10 or later. First remove `replicas` from the Deployment, as that page describes.
+#
+# To adapt it, set `scaleTargetRef.name` to your Deployment and each `serverAddress` to your
+# Prometheus, and put your namespace in the queries. If several clusters have a namespace of that
+# name, add the cluster's `job` or `cluster` label. Keep the queries' `max`, because an old and a new
+# leader can briefly both export the metrics.
+#
+# Set the second trigger's `threshold` to your high mark. That trigger sums `executor_recent_load`,
+# each executor's load divided by its capacity. The metric omits executors that are silent, report no
+# load, or are beyond the series limit. If yours are beyond it, use scaled-object-peak.yaml.
+#
+# While a query has no result, Kubernetes removes no executor. Do not add `or vector(0)` or KEDA's
+# `fallback`, which would resize the fleet then. The metrics are missing while there is no leader.
+# Without pools and ceilings, `executors_needed` is also missing if no number of executors would do.
+#
+# Raise the `scaleUp` policy if your executors share no database, or if shards must not wait for room.
 apiVersion: keda.sh/v1alpha1
 kind: ScaledObject
 metadata:

@@ -59,8 +59,8 @@ nav:
   - Home: README.md
   - Contents: docs/README.md
   - Get started:
-      - docs/http-tutorial.md
       - docs/tutorial.md
+      - docs/http-tutorial.md
       - docs/install.md
       - docs/concepts.md
       - docs/guarantees.md
@@ -114,7 +114,6 @@ nav:
       - docs/reference/metrics.md
       - docs/reference/operations.md
       - docs/reference/local.md
-      - docs/reference/limits.md
       - docs/reference/python.md
       - bench/README.md
       - CHANGELOG.md

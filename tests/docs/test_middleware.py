@@ -36,6 +36,6 @@ def test_the_reference_lists_the_executor_options_that_are_passed_and_refused():
 def test_the_guides_give_the_default_time_limits():
     limits = TimeLimits.of(None, None, has_state=True)
     work_s = limits.leave_s * EXIT_SHARE
-    saved_state = section("guarantees.md", "Saved state")
-    assert f"An exit | {work_s:g} s ({100 * EXIT_SHARE:g} % of `leave_timeout_s`)" in saved_state
-    assert f"`finish_timeout_s`: {limits.finish_s / 60:g} minutes" in saved_state
+    times = section("workers/running-work.md", "Time limits")
+    assert f"An exit | {work_s:g} s ({100 * EXIT_SHARE:g} % of `leave_timeout_s`)" in times
+    assert f"`finish_timeout_s`: {limits.finish_s / 60:g} minutes" in times

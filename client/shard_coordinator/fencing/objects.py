@@ -2,6 +2,10 @@
 
 There are no transactions across objects, so each object stores its own epoch. A new owner reads
 with `take_over`, which rewrites the object with the new epoch to lock out the previous owner.
+
+An object without an epoch has epoch 0. A missing one gets the placeholder `ABSENT`, so that the
+previous owner cannot create it. Code that reads the bucket directly must treat that as missing. A
+write raises `Contended` after five conflicts in a row.
 """
 
 from typing import Final, Protocol

@@ -72,7 +72,15 @@ class SqlFence:
     `schema` is the statement that creates the table. `paramstyle` is that of the cursor's driver;
     asyncpg and SQLAlchemy ignore it. `insert_verb` and `insert_clause` form an insert that skips
     an existing row. MariaDB and MySQL get their own statements, selected by the driver or, for a
-    wrapped cursor, by `insert_verb="INSERT IGNORE"`.
+    wrapped cursor, by `insert_verb="INSERT IGNORE"`. Django's cursors are wrapped.
+
+    Use `admit` with sqlite3, psycopg, psycopg2, PyMySQL and SQLAlchemy, and `admit_async` with
+    asyncpg, aiomysql, async psycopg and async SQLAlchemy. If a SQLAlchemy session has several
+    binds, pass the connection that will do the write. Rows may be tuples, dicts or objects.
+
+    Any other DB-API cursor works if its paramstyle is `qmark`, `format` or `pyformat`. Each `admit`
+    then costs two more statements, because the fence uses a savepoint to detect autocommit. That
+    does not work in SQLite, so a wrapped SQLite cursor must have a `connection` attribute.
     """
 
     def __init__(
@@ -106,8 +114,13 @@ class SqlFence:
         """Record the epoch and lock the shard's row until the caller's transaction ends.
 
         `cursor` is a DB-API cursor or a SQLAlchemy `Connection` or `Session`. Raises `FencedOut`
-        if a higher epoch is stored and `RuntimeError` outside a transaction. Roll back on any
-        error.
+        if a higher epoch is stored and `RuntimeError` outside a transaction. `ValueError` means
+        that the table has truncated the key or the epoch: use the column types of `schema`. Roll
+        back on any error.
+
+        Call it before you read anything. In MariaDB and MySQL, the first read fixes the snapshot,
+        so later reads could miss the previous owner's last write. In SQLite, a transaction that
+        reads first needs `BEGIN IMMEDIATE`.
         """
         driver = blocking_driver(cursor, self._placeholder)
         steps = self._steps(driver, Token.of(owned))

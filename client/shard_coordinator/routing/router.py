@@ -79,6 +79,8 @@ class Router:
         namespace: The namespace to route for.
         on_change: Called on the event loop after the table changes.
         table_file: Saves the table, so that a router that starts during an outage can route.
+            Its folder must exist. `ready()` returns with that copy as soon as one request fails,
+            and `is_stale` is true until a node confirms it.
         fallback_fleet: Executor addresses by name, identical for all routers. Keys missing from the
             table are routed over this fleet by static hashing; see `shard_for`.
         **access: `token`, `token_file` and `tls`; see `Access`.

@@ -351,7 +351,8 @@ class Policy:
         "Maximum concurrent handoffs for drains, pins and leaving executors, in addition to those "
         "for balancing. Those that wait for running work do not count. From the default upwards,"
         " a drain follows the pace of its starts. Below it, a drain moves about this many shards"
-        " per heartbeat.",
+        " per heartbeat. Lower it if your database has a quota of requests, or if your tasks load"
+        " their state outside a block.",
         ge=1,
         le=10_000,
     )

@@ -14,6 +14,7 @@ from tests.api.nodes import cluster_settings, running_nodes
 from tests.api.tokens_file import write_tokens_file
 from tests.client.callback_log import CallbackLog
 from tests.client.scripted import scripted_server
+from tests.docs.pages import ROOT
 from tests.system.doc_scripts import documented_script
 from tests.waiting import until
 
@@ -55,8 +56,11 @@ class Site:
 
 @pytest.fixture(params=["curl", "shardctl"])
 def start_script(request, tmp_path):
-    section = "Maintain one host after another"
-    script = documented_script("draining.md", section, containing=request.param)
+    if request.param == "curl":
+        script = (ROOT / "configs/maintain-hosts.sh").read_text()
+    else:
+        section = "Maintain one host after another"
+        script = documented_script("draining.md", section, containing="shardctl")
 
     async def start(url, *hosts, token=""):
         variables = {"API": url, "SHARDCTL_ENDPOINTS": url, "TOKEN": token, "SHARDCTL_TOKEN": token}

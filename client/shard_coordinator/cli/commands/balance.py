@@ -179,7 +179,10 @@ def _wrap(label: str, text: str) -> str:
 @command(balance, "now", is_change=True)
 @waits.wait_options
 async def now(session: Session, *, wait: bool, timeout_s: float) -> int:
-    """Start an urgent rebalance."""
+    """Start an urgent rebalance.
+
+    An election cancels it, and `--wait` then starts it again.
+    """
     name = session.namespace
     if not wait or session.is_dry_run:
         await session.change(calls.balance_now(name), "mode", f"rebalance of {name} started")
@@ -261,7 +264,14 @@ async def what_if(
 @command(balance, "capacity")
 @click.option("--executors", metavar="N-M", help="Fleet sizes to compare, such as 8-16.")
 async def capacity(session: Session, executors: str | None) -> None:
-    """Estimate how many executors the load needs."""
+    """Estimate how many executors the load needs.
+
+    The estimate follows mean loads, and also current ones once an executor has been saturated for
+    half a minute. A shard near or above `balancer.high_mark` counts as one executor.
+
+    Of the zones, only the loss of the one with the most capacity is checked. A smaller one can
+    still be the only one of a pool, so try other losses with `balance what-if`.
+    """
     call = calls.capacity(session.namespace, executors)
     body = await session.fetch(call, min_timeout_s=CALCULATION_TIMEOUT_S)
     if not session.is_table:

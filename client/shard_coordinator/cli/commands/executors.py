@@ -157,7 +157,18 @@ async def drain(
     timeout_s: float,
     strict: bool = False,
 ) -> int:
-    """Hand off all shards of an executor, host or zone and assign it no more."""
+    """Hand off all shards of an executor, host or zone and assign it no more.
+
+    Repeating a drain replaces its expiry, or removes it if the repeat has none. The result `lost`
+    lasts until the undrain, which also fails any wait for the drain.
+
+    In one namespace, a host or zone without executors is accepted with a warning. `--wait` then
+    exits with 3, unless an executor is known to have run there. In an outage, a wait can last for
+    `--request-timeout` beyond its timeout.
+
+    Omit `--strict` in a scale-in, which should not depend on other hosts. To go on without a shard
+    whose start does not end, park it.
+    """
     target = _resolve_target(name, name_option, hostname, zone)
     _check_scope(target, all_namespaces=all_namespaces)
     wait = wait or strict

@@ -74,7 +74,16 @@ async def set_(
     when_empty: str,
     reason: str,
 ) -> None:
-    """Create or replace a pool. Shards that are then in the wrong pool move by handoff."""
+    """Create or replace a pool. Shards that are then in the wrong pool move by handoff.
+
+    If several pools match a shard, one that lists its whole key wins, and otherwise the longest
+    prefix. If several match an executor, the one with the most labels wins, then one with zones,
+    and then the first by name.
+
+    A pool is refused if another has the same key or prefix, or the same zone with the same labels,
+    or if it contradicts a pin. A namespace can have 64 pools, with 32 KiB of rules in total. A pool
+    whose executors merely have no room is not empty.
+    """
     required: dict[str, str] = {}
     for text in labels:
         label, equals, value = text.partition("=")

@@ -230,7 +230,12 @@ async def move(
 ) -> int:
     """Hand off a shard to another executor.
 
-    The balancer may move it again after a cooldown. Use `pin` to prevent that.
+    The balancer may move it again after a cooldown. Use `pin` to prevent that. The cooldown
+    outlasts `balance now`, but not an election.
+
+    A move is refused if the shard is parked, pinned elsewhere or already moving elsewhere, if the
+    target takes no shards, or if a pool or ceiling forbids it. Afterwards, the shard's history has
+    a `stop_failed` event if its state may not have been saved.
     """
     target = _resolve_key(key, key_option)
     call = calls.shard_verb(session.namespace, target, "move", {"to": to, "reason": reason})
@@ -262,7 +267,10 @@ async def pin(
     wait: bool,
     timeout_s: float,
 ) -> int:
-    """Keep a shard on an executor and exclude it from balancing."""
+    """Keep a shard on an executor and exclude it from balancing.
+
+    If that executor is drained or cordoned, the shard moves there only when that ends.
+    """
     target = _resolve_key(key, key_option)
     body = {"executor": to, "reason": reason, "expires_in_s": expires_in_s}
     call = calls.shard_verb(session.namespace, target, "pin", body)
@@ -292,7 +300,14 @@ async def drain(
     wait: bool,
     timeout_s: float,
 ) -> int:
-    """Park a shard: stop it and leave it unassigned until `undrain`."""
+    """Park a shard: stop it and leave it unassigned until `undrain`.
+
+    Repeating a park replaces its expiry, or removes it if the repeat has none.
+
+    In an open namespace, `--create` parks a key that has no shard. Without it, such a key is an
+    error, so that you notice a mistyped one. The new shard counts toward `max_shards`. As if a
+    lookup had created it, it starts when its park ends, and can time out if nobody uses it.
+    """
     target = _resolve_key(key, key_option)
     call = calls.park_shard(
         session.namespace, target, reason, expires_in_s=expires_in_s, create=create

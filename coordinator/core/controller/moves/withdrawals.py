@@ -25,7 +25,8 @@ def why_withdraw(
 ) -> str:
     """Why a waiting move is optional, has lost its reason, or cannot reach its target.
 
-    It is empty if the move goes on. If the shard must still move, a later step starts another move.
+    It is empty if the move goes on. If the shard must still move, a later step starts another move,
+    for which the time limit of the running work can start again.
     `ended_drains` has the events of the drains that have ended during the move.
     """
     owner = namespace.executors[shard.executor or ""]
