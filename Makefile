@@ -59,8 +59,8 @@ smoke: setup ## in about a minute, run the scenarios and the quick tests of the 
 	@$(BIN)/python -m tests.smoke $(ARGS)
 
 test: setup ## run the quick tests (ARGS="tests/core -k name" selects tests, ARGS="-n 0" uses one process)
-	@$(PYTEST) -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS) || { status=$$?; \
-	test $$status != 5 || echo "No quick test was selected. To include long and slow ones, run $(BIN)/pytest with the same arguments." >&2; \
+	@$(PYTEST) -m "not slow and not long and not heavy" --numprocesses auto --dist loadfile $(ARGS) || { status=$$?; \
+	test $$status != 5 || echo "No quick test was selected. To include heavy, long and slow ones, run $(BIN)/pytest with the same arguments." >&2; \
 	exit $$status; }
 
 test-long: setup ## run the long tests: clusters of real processes, simulations and examples
@@ -72,12 +72,12 @@ SQL_FOLDERS := client/fencing client/stored/database
 test-slow: setup ## run the longest fault tests and all fleet scenarios (ARGS="--part 3/8" runs an eighth)
 	@$(PYTEST) -m slow --numprocesses 2 $(addprefix --ignore=tests/,compat $(SQL_FOLDERS) browser installed recipes) $(ARGS)
 
-gate-%: setup ## run a stage of .ci/run: ownership, growth, databases, processes or upgrade
+gate-%: setup ## run a stage of .ci/run: heavy, ownership, growth, databases, processes or upgrade
 	@$(SEEDED) $(BIN)/python -m tests.gate $* $(ARGS)
 
 # A part of `test-all` is a target, or the slow tests of one folder. It leaves a file when it passes.
 SLOW_FOLDERS := client core fleet planted system
-PARTS ?= lint types cover test test-long test-compat test-wheel test-python browser docs fuzz \
+PARTS ?= lint types cover test gate-heavy test-long test-compat test-wheel test-python browser docs fuzz \
   test-recipes test-installed $(addprefix slow-,$(SLOW_FOLDERS) rest)
 PASSED := build/passed/$(shell { git rev-parse HEAD && git diff HEAD; } 2>/dev/null | cksum | cut -d ' ' -f 1)
 
@@ -111,7 +111,7 @@ test-wheel: setup ## install and run the wheel with the lowest and highest allow
 	@$(BIN)/python -m tests.wheel
 
 test-python: FOLDER = build/python$(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())')
-test-python: ## run the kit's quick tests on another Python (PYTHON=python3.15; ARGS="-m 'not slow'" adds the long ones)
+test-python: ## run the kit's quick and heavy tests on another Python (PYTHON=python3.15; ARGS="-m 'not slow'" adds the long ones)
 	@$(call environment,$(FOLDER)) '.[server,cli,dev]'
 	@$(FOLDER)/bin/python -m pytest -o 'testpaths=tests/client tests/asgi' -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
 

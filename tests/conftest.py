@@ -56,14 +56,20 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
         items[:] = selected
 
 
-def pytest_collection_finish() -> None:
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
     """Hide the imported modules and the collected tests from the garbage collector.
 
-    Scanning them takes half a second of CPU. On a busy machine, that pause is long enough for the
-    connections of a test to time out.
+    Each scan of them takes up to half a second of CPU. On a busy machine, that pause is long enough
+    for the connections of a test to time out.
     """
-    gc.collect()
-    gc.freeze()
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

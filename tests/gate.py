@@ -1,7 +1,7 @@
-"""The long and slow tests that every change must pass: `python -m tests.gate STAGE [OPTION...]`.
+"""What every change must pass besides `make test`: `python -m tests.gate STAGE [OPTION...]`.
 
-`.ci/run` runs each stage after `make test`, so a stage leaves out the quick tests. The whole gate
-may take five times as long as `make test`. All other tests run in `.ci/run-all`.
+`.ci/run` runs each stage after `make test`. The first has all tests that are marked `heavy`. The
+others choose among the `long` and `slow` ones, and the rest of those run in `.ci/run-all`.
 """
 
 import sys
@@ -12,6 +12,7 @@ from tests.planted.runner import BUGS
 from tests.rig.releases import LAST_RELEASE
 
 STAGES = {
+    "heavy": ["-m", "heavy and not long and not slow", "--numprocesses=auto", "--dist=loadfile"],
     "ownership": [
         *sorted({bug.check for bug in BUGS.values()}),
         "tests/asgi/histories/test_histories.py::test_a_random_history_has_no_anomaly[sqlite-0]",
@@ -57,5 +58,5 @@ if __name__ == "__main__":
     if len(sys.argv) < 2 or sys.argv[1] not in STAGES:
         sys.exit(f"Name one of these stages: {', '.join(STAGES)}")
     _, stage, *options = sys.argv
-    # With more processes than cores, real leases would expire.
+    # With more processes than cores, real leases would expire. A stage's own options win.
     sys.exit(pytest.main(["-m", "long or slow", "--numprocesses=2", *STAGES[stage], *options]))

@@ -8,4 +8,5 @@ from tests.planted.runner import BUGS
 
 if __name__ == "__main__":
     tests = [*sorted({bug.check for bug in BUGS.values()}), "tests/scenarios"]
-    sys.exit(pytest.main(["-m", "not slow and not long", *tests, *sys.argv[1:]]))
+    options = ["-m", "not slow and not long and not heavy", "--numprocesses=2", "--dist=loadfile"]
+    sys.exit(pytest.main([*options, *tests, *sys.argv[1:]]))

@@ -33,6 +33,16 @@ def test_the_gate_runs_every_stage():
     assert re.findall(r"make gate-(\w+)", (ROOT / ".ci/run").read_text()) == list(STAGES)
 
 
+@pytest.mark.parametrize("heavy", [False, True])
+def test_the_gate_runs_a_test_that_is_neither_long_nor_slow_exactly_once(heavy):
+    command = ["/usr/bin/env", "make", "--dry-run", "--assume-old=setup", "test"]
+    recipe = subprocess.check_output(command, cwd=ROOT, env={"PATH": os.environ["PATH"]}, text=True)
+    stage = STAGES["heavy"]
+    selections = [*re.findall(r'pytest -m "(.+?)"', recipe), stage[stage.index("-m") + 1]]
+    marks = {"heavy": heavy, "long": False, "slow": False}
+    assert [eval(selection, marks) for selection in selections] == [not heavy, heavy]  # noqa: S307
+
+
 def test_the_weekly_workflow_runs_every_part_of_the_full_run():
     command = ["/usr/bin/env", "make", "--silent", "--eval=parts: ; @echo $(PARTS)", "parts"]
     # An enclosing `make test-all` passes its own selection on in the environment.
