@@ -28,6 +28,7 @@ from coordinator.api.schemas import (
 from coordinator.core.model import policy, reports
 from shard_coordinator import views
 from shard_coordinator.wire import protocol, traffic
+from tests.api.sample_calls import NOT_SENT
 
 Record = type[msgspec.Struct]
 
@@ -110,6 +111,7 @@ RESPONSES: list[tuple[Record, Record]] = [
     (protocol.NextOwner, data_plane.NextOwner),
     (protocol.OwnerAnswer, data_plane.OwnerResponse),
     (protocol.OwnersAnswer, data_plane.OwnersResponse),
+    (protocol.MissingOwner, data_plane.MissingOwner),
     (protocol.RoutedExecutor, data_plane.RoutedExecutor),
     (protocol.RoutingAnswer, data_plane.RoutingResponse),
     (protocol.DepartedAnswer, data_plane.DepartedResponse),
@@ -184,6 +186,8 @@ def test_nodes_can_decode_every_client_request(client: Record, node: Record) -> 
 )
 def test_clients_can_decode_every_node_response(client: Record, node: Record) -> None:
     sent, read = wire_fields(node), wire_fields(client)
+    for name in NOT_SENT.get(client, ()):
+        assert not read.pop(name).is_required, name
     assert read.keys() <= sent.keys(), "the client reads a field that no node sends"
     for name in read:
         assert sent[name].json_types <= read[name].json_types, name

@@ -23,6 +23,9 @@ POOL = views.Pool("europe", prefixes=("eu/",), zones=("eu-west",))
 NAMESPACE_WITH_POOL = views.NamespaceView(
     namespace=NS, kind="open", policy=views.Policy(pools=(POOL,))
 )
+NOT_SENT = {protocol.MissingOwner: {"title", "instance", "leader", "errors"}}
+"""Fields that a record of the kit inherits, with their defaults, and that no node sends for it."""
+
 SAMPLES: dict[str, list[Call[Any]]] = {
     "heartbeat": [
         calls.heartbeat(
@@ -120,6 +123,10 @@ SAMPLES: dict[str, list[Call[Any]]] = {
         calls.shard_verb(NS, "a", "pin", {"executor": "e", "reason": "why", "expires_in_s": 5.0}),
         calls.shard_verb(NS, "a", "unpin", {"reason": "why"}),
         calls.shard_verb(NS, "a", "move", {"to": "e", "reason": "why"}),
+    ],
+    "park_shard": [
+        calls.park_shard(NS, "a", "why", expires_in_s=None, create=False),
+        calls.park_shard(NS, "a", "why", expires_in_s=5.0, create=True),
     ],
     "declare_shards": [calls.declare_shards(NS, ["a", "b"])],
     "retire_shard": [calls.retire_shard(NS, "a")],

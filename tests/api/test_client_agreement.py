@@ -23,7 +23,7 @@ from shard_coordinator.network import calls
 from shard_coordinator.network.calls import Call
 from shard_coordinator.wire import protocol
 from tests.api.responses import find_route
-from tests.api.sample_calls import SAMPLES
+from tests.api.sample_calls import NOT_SENT, SAMPLES
 
 ALL_CALLS = [(name, call) for name, samples in SAMPLES.items() for call in samples]
 
@@ -102,7 +102,8 @@ def missing_fields(kit_type: Any, node_type: Any, parent_path: str) -> list[str]
         path = f"{parent_path}.{field.name}"
         node_field = node_fields.get(field.name)
         if node_field is None:
-            missing_paths.append(path)
+            if field.name not in NOT_SENT.get(kit_type, ()):
+                missing_paths.append(path)
             continue
         for kit_part, node_part in zip(
             structs_in(field.type), structs_in(node_field.type), strict=False
