@@ -104,6 +104,14 @@ class LoadRecorder:
     With `Executor(..., recorder=recorder)`, loads are in cores, so give any `capacity` in cores
     too. Identify a shard by its handle, or by its key if the process has one namespace. Shares add
     up to the process's total even when work overlaps.
+
+    Of nested measurements, only the innermost is charged. Threads are charged CPU time without
+    their waits, and on macOS and Windows only when a `call` returns. `busy` counts waiting too.
+    Call anyio's function as `anyio.to_thread.run_sync`, because one that was imported by name is
+    not traced. Protocol callbacks and the batched saves of a `Stored` are split among the shards.
+
+    If untraced calls in threads use much of a web worker's CPU, it splits that part by response
+    time, so keys whose requests wait look too heavy.
     """
 
     def __init__(

@@ -198,6 +198,9 @@ class Shard:
         in any doubt, such as after a crash, a lost lease or interrupted work. It is also false for
         a new key, for one that has ended and is created again, when the shard's code restarts on
         this executor, and in `on_prepare`.
+
+        It is false, too, after a restore, a recovery or a restart of all nodes, and if the last
+        owner or a node is older than 0.20.0. In tests, pass it to `LoneShard`.
         """
         return self._state.last_stop_was_clean
 
@@ -365,10 +368,13 @@ class Shard:
     def finish(self) -> None:
         """Retire the shard, because its work is done. Returns at once; safe in any thread.
 
-        The shard admits no more requests, and stops once those in progress have ended, at most 5 s
-        later. The next lookup creates it again under a higher epoch. A shard that is pinned or in a
-        fixed namespace keeps running. The call has no effect once the shard is stopping. After a
-        call during the start, the shard serves for one second, for the requests that started it.
+        The shard admits no more requests, and stops once those in progress have ended. After 5 s,
+        it waits for them only as long as a drain does. The next lookup creates it again under a
+        higher epoch.
+
+        A shard that is pinned or in a fixed namespace keeps running, and its task runs again with
+        the next request. The call has no effect once the shard is stopping. After a call during the
+        start, the shard serves for one second, for the requests that started it.
         """
         state = self._state
         now, finished_at = self._clock(), self.activity.finished_at

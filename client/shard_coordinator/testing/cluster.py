@@ -340,6 +340,11 @@ class LocalCluster:
 
         Returns at once. Its shards fail over when its lease has expired. The `async with` block
         that has entered the executor goes on, and its end does nothing.
+
+        Tasks that the executor's code has started end with it, so give each executor its own pools
+        and locks. A thread cannot be killed, and blocks for ever at its next `wait_for_stop`,
+        `in_use` or `may_act`. Sockets stay open, and a write that a database has received may still
+        succeed. A new executor may take the same name.
         """
         name = self._name(namespace)
         running = [one for one, endpoints in simulated_executors.items() if self.url in endpoints]

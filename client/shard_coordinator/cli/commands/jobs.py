@@ -35,7 +35,15 @@ def job() -> None:
     help="Maximum number of shards, 100 by default.",
 )
 async def list_(session: Session, name: str | None, state: str | None, limit: int | None) -> None:
-    """List the scheduled jobs, or one job's shards, worst first."""
+    """List the scheduled jobs, or one job's shards, worst first.
+
+    A shard is failing until a run succeeds after an error, and late once a run has waited for 10 s,
+    or for 2 minutes without an owner. SHARDS does not count those that are parked or whose job is
+    off.
+
+    LAST-RUN is the start of the last successful run. NEXT-RUN is in the past while that due time
+    runs or is retried. Both lag by up to a minute if the period is under a minute.
+    """
     if name is None:
         if state or limit:
             raise click.UsageError("--state and --limit select shards, so they need a job's name")
@@ -55,6 +63,17 @@ async def run(session: Session, *, name: str, key: str, wait: bool, timeout_s: f
     """Run a shard's job once, now.
 
     With --wait, exit with 0 if the run succeeds, 1 if it fails, and 5 if it is lost.
+
+    The status is 3 for an unknown shard or job, 4 if the shard is parked or the job is off for it,
+    and 6 after --timeout, which does not cancel the request.
+
+    If a run is under way, this one follows it, and requests that wait share one run. A job that has
+    used up its retries runs once more for the due time that failed. Later due times stay as they
+    are.
+
+    A request follows its shard to the next owner. It is lost if its run is cut short, if an
+    election comes before the owner has received it, or if the shard is parked, deleted or without
+    an owner for 10 minutes. A namespace can have 10,000 open requests.
     """
     call, subject = calls.run_job(session.namespace, name, key), f"job {name} of shard {key}"
     requester = session

@@ -140,6 +140,20 @@ def run(
 
     \b
         shardctl run -n scheduler --shard beat -- celery -A shop beat
+
+    The command inherits the environment, stdout and stderr, and its stdin is empty. With
+    --prefix-output it writes to pipes, for which many programs buffer their output. As PID 1, this
+    process reaps orphans. Different commands may share a namespace if all use --shard. Without that
+    or --shards-from, the namespace's existing shards are run.
+
+    At a stop, the command's first process gets the stop signal, and each other process gets it when
+    its parent has ended. The children of a shell that still waits get it after 30 % of the timeout,
+    and all others get SIGTERM in the last second. The timeout counts from the latest signal, so a
+    stop can take twice as long. A SIGKILL is reported as a failed stop.
+
+    A read of --shards-from fails if its command fails, or prints a table's border, header or row
+    count. The keys NULL and null are skipped. If an earlier command of a pipeline begins to fail,
+    keys are added but not removed. That check needs bash; in a script, use `set -o pipefail`.
     """  # noqa: D301 - click's mark for text that must not be wrapped
     settings: Settings = context.obj
     namespace = namespace or settings.namespace

@@ -1,4 +1,12 @@
-"""Reads the `memory_limit` option, and measures this process's memory."""
+"""Reads the `memory_limit` option, and measures this process's memory.
+
+The option is a number of bytes, or a text. `Ki`, `Mi`, `Gi` and `Ti` are powers of 1,024, and `k`,
+`M`, `G` and `T` of 1,000. None, an empty text and `max` mean no limit, so that a program can pass
+an environment variable.
+
+Mapped files do not count, except under gVisor. With gunicorn's `--preload`, each worker counts all
+of the preloaded memory, so its limit must include that.
+"""
 
 import math
 import mmap
