@@ -208,6 +208,7 @@ class Activity:
         "_saves",
         "_state_changed_at",
         "_used_at",
+        "awaits_retry",
         "block_done_at",
         "blocks_done",
         "clock",
@@ -256,6 +257,8 @@ class Activity:
         """Whether the program has ever called `Shard.in_use`."""
         self.has_block_failed = False
         """Whether the last of the run's blocks to end has raised an error."""
+        self.awaits_retry = False
+        """Whether work on the shard's `state` has failed, and its task has not restarted yet."""
         self.last_worker: object = None
         """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None

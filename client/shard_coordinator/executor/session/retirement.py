@@ -128,7 +128,7 @@ class RetirementReporter:
                 )
                 or shard.activity.timeout_idle_s >= ttl_s
             )
-            and not shard.activity.is_kept()
+            and not _must_stay(shard)
         ]
         return sorted(uses, key=itemgetter(1))
 
@@ -136,7 +136,7 @@ class RetirementReporter:
         """Whether the shard is idle and open, and neither a list nor the coordinator keeps it."""
         activity = shard.activity
         is_idle = activity.idle_s >= self.min_idle_s and shard.may_act()
-        return is_idle and not (shard in self._refused or activity.is_closed or activity.is_kept())
+        return is_idle and not (shard in self._refused or activity.is_closed or _must_stay(shard))
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
         """End up to `count` of these idle shards, in order. Return whether some were refused."""
@@ -340,6 +340,15 @@ class RetirementReporter:
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None
+
+
+def _must_stay(shard: Shard) -> bool:
+    """Whether the shard is needed, although it has not been used.
+
+    The delay before a task's restart can exceed the idle timeout. If the shard ended then, the work
+    that has failed would stay in its stored state until some caller asks for the key again.
+    """
+    return shard.activity.is_kept() or shard.activity.awaits_retry
 
 
 def _is_held_value(use: object) -> bool:

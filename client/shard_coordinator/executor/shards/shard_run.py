@@ -214,6 +214,8 @@ class ShardRun:
             text = error_text(error)
             _log.warning("task_ended_during_exit shard=%r error=%r", self.key, text, exc_info=error)
         elif error is not None:
+            if self._state_run is not None and shard.activity.has_block_failed:
+                shard.activity.awaits_retry = True
             delay_s = self._record(run, error, ran_s=self._clock() - self._started_at)
         if not self._code.is_leaving:
             restart = self._start_again(run, delay_s)
@@ -235,6 +237,9 @@ class ShardRun:
                 delay_s = self._record(ended, error, ran_s=0.0)
             else:
                 self._failures.record_restart(self.handle)
+                if (activity := self.handle.activity).awaits_retry:
+                    activity.awaits_retry = False
+                    activity.touch()  # the task may take a while to reach its first block
                 if self._wait is not None:
                     self._wait.follow_task()
                 return

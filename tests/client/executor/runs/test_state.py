@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from shard_coordinator import Executor, FencedOut, Misdirected, SqlStore, Stored
+from shard_coordinator import Executor, FencedOut, Misdirected, SqlStore, Stored, Unavailable
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.runs.run_kinds import forever
 
@@ -155,6 +155,48 @@ async def test_an_unused_shard_ends_although_its_task_changes_the_state(kind, ca
         await cluster.until(lambda: not cluster.owners(), within_s=6)
     assert rows.saved == {"site": ticks}
     assert "held_value" not in caplog.text
+
+
+@pytest.mark.parametrize("option", [{"idle_timeout_s": 3}, {"min_idle_s": 1, "max_shards": 1}])
+async def test_a_shard_whose_work_has_failed_does_not_end_before_that_work_is_done(option):
+    rows = Rows()
+    rows.saved["phone"] = ["message"]
+
+    async def send(shard, state):
+        await asyncio.sleep(0.5)
+        if state:
+            with shard.in_use():
+                if cluster.now() < repaired_at:
+                    raise ConnectionError("the gateway is down")
+                state.clear()
+        await forever()
+
+    async with LocalCluster() as cluster, cluster.router() as router:
+        executor = Executor(cluster.endpoints, namespace="test", state=rows.store, **option)
+        executor.task(send)
+        async with executor:
+            repaired_at = cluster.now() + 60
+            await router.lookup("phone")
+            with contextlib.suppress(Unavailable):
+                await router.lookup("next")  # it wants the place, if there is only one
+            await cluster.until(lambda: "phone" not in cluster.owners(), within_s=120)
+    assert rows.saved["phone"] == []
+
+
+@pytest.mark.parametrize(("has_state", "is_in_block"), [(True, False), (False, True)])
+async def test_other_failing_tasks_do_not_keep_an_idle_shard(has_state, is_in_block):
+    async def fail(shard):
+        with shard.in_use() if is_in_block else contextlib.nullcontext():
+            raise LookupError("no such device")
+
+    async with (
+        LocalCluster(policy={"idle_shard_ttl_s": 3}) as cluster,
+        new_executor(cluster, Rows().store if has_state else None, fail),
+        cluster.router() as router,
+    ):
+        await router.lookup("typo")
+        await cluster.advance(30)
+        assert not cluster.owners()
 
 
 async def test_a_task_that_holds_its_own_value_stays_and_is_explained_once(caplog):
