@@ -1,0 +1,159 @@
+"""Pushes notifications to devices, one at a time for each. A device is a shard while it is in use.
+
+    export PUSH_URL=http://127.0.0.1:9000/push    # your gateway, which gets a POST for each message
+    python -m shard_coordinator.examples.notifications --name a --port 8001 --folder /var/tmp
+    curl http://127.0.0.1:8001/messages -d '{"phone-1": ["hello", "bye"], "phone-2": ["hello"]}'
+
+Any process accepts messages for any devices, and responds once their owners have stored them. A
+message stays in its device's outbox until the gateway has confirmed it, so a crash can repeat it.
+"""
+
+import asyncio
+import os
+import sys
+from collections.abc import AsyncGenerator
+from dataclasses import dataclass, field
+from typing import Final
+
+import aiohttp
+import msgspec
+from aiohttp import web
+
+from shard_coordinator import Executor, Misdirected, Operator, Router, Shard, SqlStore, Switchboard
+from shard_coordinator.examples.frontend import (
+    FINISH_TIMEOUT_S,
+    Arguments,
+    main,
+    serving,
+    until_signalled,
+)
+from shard_coordinator.stored import StoredValue
+
+NAMESPACE: Final = "devices"
+IDLE_S: Final = 60.0
+"""A device's shard ends when it has had no message for this long."""
+PUSH_TIMEOUT_S: Final = 5.0
+"""The gateway finishes or abandons a push within this time."""
+OUTBOX_MAX: Final = 1_000
+
+type Batch = dict[str, list[str]]
+
+
+@dataclass(frozen=True, slots=True)
+class Device:
+    """The state of one shard."""
+
+    outbox: StoredValue[list[str]]
+    has_mail: asyncio.Event = field(default_factory=asyncio.Event)
+
+
+class Notifications:
+    """One process of the service."""
+
+    _http: aiohttp.ClientSession
+    _executor: Executor[Device]
+    _switchboard: Switchboard
+
+    def __init__(self, options: Arguments, push_url: str) -> None:
+        self._options: Final = options
+        self._push_url: Final = push_url
+        self._outboxes: Final = SqlStore(str(options.folder / "outboxes.sqlite"), type=list[str])
+
+    async def open_device(self, shard: Shard) -> AsyncGenerator[Device]:
+        """Load a device's outbox. The store saves it when the shard stops."""
+        async with self._outboxes.open(shard), self._outboxes.use(shard) as outbox:
+            if outbox.value and not shard.last_stop_was_clean:
+                await asyncio.sleep(PUSH_TIMEOUT_S)  # the last owner's push may still be running
+            yield Device(outbox)
+
+    async def push_messages(self, shard: Shard, state: Device) -> None:
+        """Push a device's messages in order. After an error, the executor runs this again."""
+        while True:
+            while state.outbox.value:
+                with shard.in_use():  # a move waits for the push
+                    await state.outbox.save()  # so that an empty row means that no push is running
+                    await self._push(shard, state.outbox.value[0])
+                    del state.outbox.value[0]
+            state.has_mail.clear()
+            await state.has_mail.wait()
+
+    async def _push(self, shard: Shard, message: str) -> None:
+        body = {"device": shard.key, "epoch": shard.epoch, "message": message}
+        async with asyncio.timeout(PUSH_TIMEOUT_S), self._http.post(self._push_url, json=body):
+            pass
+
+    async def on_messages(self, request: web.Request) -> web.Response:
+        """POST /messages: store the messages of any devices, and list those that have failed."""
+        batch = await _read_batch(request)
+        result = await self._switchboard.call_many(batch, self._store, self._forward)
+        not_stored = result.invalid | result.parked | result.refused | result.timed_out
+        return web.json_response(
+            {
+                "not_stored": {device: str(error) for device, error in not_stored.items()},
+                "unknown": {device: str(error) for device, error in result.unknown.items()},
+            }
+        )
+
+    async def _forward(self, address: str, batch: Batch) -> list[str | dict[str, str]]:
+        try:
+            async with self._http.post(f"http://{address}/owned", json=batch) as response:
+                return list(await response.json())
+        except aiohttp.ClientConnectorError as error:  # nothing was sent
+            raise Misdirected(str(error)) from error
+
+    async def on_owned(self, request: web.Request) -> web.Response:
+        """POST /owned: store the part of a batch that another process has forwarded."""
+        batch = await _read_batch(request)
+        return web.json_response(await self._executor.receive(batch, self._store))
+
+    async def _store(self, shard: Shard, messages: list[str]) -> None:
+        device = self._executor.state(shard)
+        if len(device.outbox.value) + len(messages) > OUTBOX_MAX:
+            raise OverflowError(f"an outbox holds at most {OUTBOX_MAX} messages")
+        device.outbox.value.extend(messages)
+        device.has_mail.set()
+        await device.outbox.save()
+
+    async def run(self) -> None:
+        """Serve until SIGTERM or SIGINT."""
+        endpoints = self._options.endpoints
+        async with Operator(endpoints) as operator:
+            await operator.create_namespace(NAMESPACE, policy={"idle_shard_ttl_s": IDLE_S})
+        app = web.Application()
+        app.router.add_post("/messages", self.on_messages)
+        app.router.add_post("/owned", self.on_owned)
+        connector = aiohttp.TCPConnector(limit=0)  # pushes must not wait for each other
+        async with (
+            aiohttp.ClientSession(connector=connector, raise_for_status=True) as self._http,
+            Router(endpoints, namespace=NAMESPACE) as router,
+            serving(app, self._options.port) as address,
+        ):
+            self._executor = Executor(
+                endpoints,
+                namespace=NAMESPACE,
+                name=self._options.name,
+                address=address,
+                state=self.open_device,
+                finish_timeout_s=FINISH_TIMEOUT_S,
+            )
+            self._executor.task(self.push_messages)
+            self._switchboard = Switchboard(self._executor, router)
+            async with self._executor:
+                await until_signalled(self._executor, address)
+
+
+async def _read_batch(request: web.Request) -> Batch:
+    try:
+        return msgspec.json.decode(await request.read(), type=dict[str, list[str]])
+    except (msgspec.DecodeError, UnicodeDecodeError) as error:
+        raise web.HTTPBadRequest(text=f"send each device's list of messages: {error}") from error
+
+
+async def _run(options: Arguments) -> None:
+    await Notifications(options, os.environ["PUSH_URL"]).run()
+
+
+if __name__ == "__main__":
+    if not os.environ.get("PUSH_URL"):
+        sys.exit("Set PUSH_URL to the URL that is to get a POST for each message.")
+    main(_run, __doc__)
