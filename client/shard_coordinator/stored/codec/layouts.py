@@ -162,7 +162,8 @@ def _is_in_place(column: Column) -> bool:
         return False
     else:
         attributes = {one.step: one.attribute for one in saved_fields(parents[0].__class__)}
-        found = map(getattr, parents, map(attributes.get, steps, steps), repeat(None))
+        names: Iterator[Any] = map(attributes.get, steps, steps)
+        found = map(getattr, parents, names, repeat(None))
     with contextlib.suppress(IndexError):
         return all(map(operator.is_, found, column.parts))
     return False
