@@ -53,6 +53,13 @@ FORMATS_BY_PATH = read_fixture_of_each_release("formats.json")
 each_release = pytest.mark.parametrize("version", VERSIONS)
 
 
+def heavy_unless_newest(version, *values):
+    """Return the parameters of a test that `make test` runs for the newest release only."""
+    return pytest.param(
+        version, *values, marks=() if version == VERSIONS[-1] else pytest.mark.heavy
+    )
+
+
 def as_plain_data(value):
     return msgspec.msgpack.decode(msgspec.msgpack.encode(value))
 
@@ -132,7 +139,9 @@ def test_load_checkpoint_is_readable(version):
     assert as_plain_data(unpack_chunk(loads["chunk"])) == loads["entries"]
 
 
-@pytest.mark.parametrize(("version", "name"), versions_and_keys(REPLAYS))
+@pytest.mark.parametrize(
+    ("version", "name"), [heavy_unless_newest(*pair) for pair in versions_and_keys(REPLAYS)]
+)
 def test_entries_replay_to_the_recorded_outcomes_and_state(version, name):
     machine = StateMachine()
     for index, step in enumerate(REPLAYS[version][name], 1):
@@ -159,7 +168,15 @@ async def test_journal_restores_the_recorded_state(tmp_path, version, ending):
     restore_journal(version, tmp_path, ending)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     config = ConsensusConfig(
-        name="n1", peers={"n1": address}, api_url=f"http://{address}", storage_dir=str(tmp_path)
+        name="n1",
+        peers={"n1": address},
+        api_url=f"http://{address}",
+        storage_dir=str(tmp_path),
+        # A single node waits for no peer, so short timeouts are safe on a busy machine.
+        election_timeout_s=(0.05, 0.06),
+        fallback_timeout_s=0.04,
+        ping_interval_s=0.01,
+        tick_interval_s=0.01,
     )
     machine = StateMachine()
     node = ConsensusNode(config, machine, rng=random.Random())
@@ -184,7 +201,7 @@ def test_the_released_commit_record_reveals_lost_entries(tmp_path, version):
         journal.load()
 
 
-@each_release
+@pytest.mark.parametrize("version", [heavy_unless_newest(version) for version in VERSIONS])
 async def test_server_starts_on_the_journal_and_accepts_writes(tmp_path, version):
     async with Processes(tmp_path) as processes:
         nodes = Nodes(tmp_path, processes, size=1, has_journal=True)
