@@ -57,7 +57,7 @@ spec:
             - name: WORKER_VERSION
               valueFrom:
                 fieldRef: { fieldPath: "metadata.labels['pod-template-hash']" }
-            # If the tenants' own state fills the memory, read docs/workers/memory.md. Then add
+            # If the tenants' own state fills the memory, read docs/workers/load.md. Then add
             # this, and `limits` below. The worker then gets no more tenants than fit.
             # - name: WORKER_MEMORY_LIMIT
             #   valueFrom:

@@ -1,4 +1,4 @@
-"""Follows docs/tutorial.md and docs/workers/queue-consumer.md command by command, on free ports."""
+"""Follows docs/tutorial.md and the queue consumer of docs/workers/frameworks.md, on free ports."""
 
 import re
 
@@ -13,7 +13,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]
 
-QUEUE_GUIDE = (ROOT / "docs/workers/queue-consumer.md").read_text()
+QUEUE_GUIDE = (ROOT / "docs/workers/frameworks.md").read_text()
 SLOW_WORK = "\n    await asyncio.sleep(0 if os.path.exists('fast') else 0.5)"
 
 
@@ -47,7 +47,7 @@ async def test_the_tutorial_prints_what_it_shows(tmp_path):
 @pytest.fixture
 async def queue_shell(tmp_path):
     """A shell with the guide's programs and namespace, a development node and Redis."""
-    write_examples("docs/workers/queue-consumer.md", tmp_path)
+    write_examples("docs/workers/frameworks.md", tmp_path)
     port = free_port_pair()
     with redis_server() as redis_port:
         async with open_shell(

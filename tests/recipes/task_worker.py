@@ -1,4 +1,4 @@
-"""Runs one example of docs/workers/task-libraries.md against `url`, and records its jobs."""
+"""Runs one example of docs/workers/frameworks.md against `url`, and records its jobs."""
 
 import asyncio
 import contextlib
@@ -9,7 +9,7 @@ from pathlib import Path
 from shard_coordinator import Executor
 from tests.client.whole_programs.inference import switch_off_inference
 
-PAGE = Path(__file__).parents[2] / "docs/workers/task-libraries.md"
+PAGE = Path(__file__).parents[2] / "docs/workers/frameworks.md"
 TENANTS = ("1", "2")
 
 
@@ -43,7 +43,7 @@ async def main(title, name, endpoints, url, journal):
     names = {"handle": handle, "new_bot": new_bot, "new_app": new_app, "app_token_of": str}
     names |= {"DATABASE_URL": url, "REDIS_URL": url, "AMQP_URL": url}
     names["EVENTS_URL"] = f"{url.replace('http', 'ws')}/events"
-    section = PAGE.read_text().partition(f"\n## {title}\n")[2]
+    section = PAGE.read_text().partition(f"\n### {title}\n")[2]
     source = re.search(r"```python\n(.*?)```", section, re.DOTALL)[1]
     exec(source, names)  # noqa: S102 - our own page
     await names["run_worker"](Executor(endpoints, namespace="tenants", name=name, keys=TENANTS))

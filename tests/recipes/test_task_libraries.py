@@ -1,4 +1,4 @@
-"""With the examples of docs/workers/task-libraries.md, no tenant works on beside its next owner."""
+"""With the examples of docs/workers/frameworks.md, no tenant works on beside its next owner."""
 
 import contextlib
 import importlib.util

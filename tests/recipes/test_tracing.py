@@ -1,4 +1,4 @@
-"""Runs the recipes under "Tracing" in docs/workers/worker-deployment.md, with the real agents.
+"""Runs the recipes under "Tracing" in docs/workers/frameworks.md, with the real agents.
 
 Each runs in two web workers, with and without its recipe. Both agents patch the whole process.
 """
@@ -79,7 +79,7 @@ WITH_AND_WITHOUT = pytest.mark.parametrize("has_recipe", [True, False])
 
 
 def block(containing):
-    page = (ROOT / "docs/workers/worker-deployment.md").read_text()
+    page = (ROOT / "docs/workers/frameworks.md").read_text()
     (found,) = (one for one in re.findall(r"(?s)```\w+\n(.*?)```", page) if containing in one)
     return found
 

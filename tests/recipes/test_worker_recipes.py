@@ -1,4 +1,4 @@
-"""Runs the Python blocks of docs/workers/worker-deployment.md with OpenTelemetry and Redis."""
+"""Runs the OpenTelemetry and reconnect recipes of docs/workers/frameworks.md."""
 
 import asyncio
 import logging
@@ -15,7 +15,7 @@ from tests.docs.pages import ROOT
 
 
 def run_block(containing):
-    page = (ROOT / "docs/workers/worker-deployment.md").read_text()
+    page = (ROOT / "docs/workers/frameworks.md").read_text()
     (block,) = (one for one in re.findall(r"(?s)```python\n(.*?)```", page) if containing in one)
     names = {}
     exec(block, names)  # noqa: S102 - the manual's own code

@@ -1,4 +1,4 @@
-"""Runs the commands of docs/workers/keys.md and the tasks of frameworks.md, with real servers."""
+"""Runs the lists of docs/workers/commands.md and the tasks of frameworks.md, with real servers."""
 
 import contextlib
 import os
@@ -25,7 +25,7 @@ pytestmark = [pytest.mark.long, pytest.mark.timeout(400)]
 
 PATIENCE_S = 90.0
 (BLOCK,) = re.findall(
-    r"```bash listings\n(.*?)```", (ROOT / "docs/workers/keys.md").read_text(), re.DOTALL
+    r"```bash listings\n(.*?)```", (ROOT / "docs/workers/commands.md").read_text(), re.DOTALL
 )
 LISTINGS = {line.split()[0]: line for line in BLOCK.splitlines()}
 CREATE = "CREATE TABLE tenants AS SELECT 'a|b c' AS id, 1 AS settings_version UNION SELECT 'd', 2"

@@ -41,7 +41,6 @@ GUIDES = (
     "workers/serving.md",
     "workers/state.md",
     "workers/load.md",
-    "workers/testing.md",
     "adoption.md",
 )
 PAGE = "".join((DOCS / name).read_text() for name in GUIDES)
@@ -60,6 +59,7 @@ def test_every_code_block_is_tested():
     # tests/docs/test_adoption.py runs these.
     elsewhere = {"placement", "worker", "move-back", "check-back", "unpin", "clean-up"}
     elsewhere |= {"lists", "poll", "switchboard"}  # in tests/docs/matching/
+    elsewhere |= {"health"}  # in tests/client/executor/session/test_health_example.py
     assert set(PYTHON_BLOCKS) - elsewhere == {
         "task",
         "loading",

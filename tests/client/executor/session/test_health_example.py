@@ -1,4 +1,4 @@
-"""The example of docs/workers/health.md, as printed, against PostgreSQL."""
+"""The example of docs/workers/load.md, as printed, against PostgreSQL."""
 
 import asyncio
 import contextlib
@@ -32,7 +32,8 @@ async def running_example(login):
         "pool": pool,
         "Executor": lambda **options: fake.new_executor(health=options["health"]),
     }
-    [example] = markdown_nodes((ROOT / "docs/workers/health.md").read_text(), "fence")
+    fences = markdown_nodes((ROOT / "docs/workers/load.md").read_text(), "fence")
+    [example] = (fence for fence in fences if fence.info == "python health")
     exec(example.content, program)  # noqa: S102 - the manual's own code
 
     def report():
