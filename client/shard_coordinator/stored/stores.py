@@ -92,8 +92,8 @@ class Stored[T]:
             and can still be lost. No response then waits.
         show_unsaved: Lets a response to GET, HEAD or OPTIONS show a change for whose save another
             request still waits. A key can then be read during an outage, but that change can be
-            lost. Otherwise such a read gets 503 after `timeout_s` if it is streamed, after 3 times
-            as long with your own `save`, and after 30 times as long in a `SqlStore`.
+            lost. Otherwise, if your own `save` neither returns nor fails, such a read gets 503
+            after 30 times `timeout_s`, or after `timeout_s` if it is streamed.
         save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
