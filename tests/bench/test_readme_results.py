@@ -49,7 +49,7 @@ def test_each_result_is_checked_here_and_says_whether_it_is_simulated():
         "incidents": "Simulated",
         "skewed-web-traffic": "Real",
         "leader-failover-and-shard-moves": "Real",
-        "compared-with-the-last-release": "Real",
+        "core-operations": "Real",
         "sizing": "Real",
     }
 
@@ -104,7 +104,7 @@ def test_the_times_to_replace_a_leader_match():
 
 def test_the_time_of_a_drain_matches():
     time, *_ = cells("compare", "A drain of 1,000 shards")
-    assert f"1,000 shards move in {seconds(time):.1f} s" in result("compared-with-the-last-release")
+    assert f"1,000 shards move in {seconds(time):.1f} s" in result("core-operations")
 
 
 def test_the_memory_matches():
