@@ -293,6 +293,10 @@ async def test_the_guides_examples_need_no_inference(source, monkeypatch, caplog
     def create(cluster, name, _queues):
         names = {
             "executor": Executor(cluster.endpoints, namespace="test", name=name),
+            "Executor": lambda endpoints, namespace, state: Executor(  # noqa: ARG005 - ours differs
+                endpoints, namespace="test", name=name, state=state
+            ),
+            "endpoints": cluster.endpoints,
             "asyncio": asyncio,
             "contextlib": contextlib,
             "poll": poll,
