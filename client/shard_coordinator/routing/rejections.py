@@ -39,21 +39,24 @@ class Rejections:
 class RecentRefresh:
     """Lets one refresh answer each key of a rejected batch, which its caller reports in turn.
 
-    A key is answered only once. Its next rejection waits, or the caller's loop would spin.
+    A key is answered only once, also if its caller has waited for that refresh. Its next rejection
+    waits, or the caller's loop would spin, or use up its attempts before a failover ends.
     """
 
     def __init__(self, lasts_s: float) -> None:
         self._lasts_s: Final = lasts_s
-        self._ends_at = -math.inf
+        self._recorded_at = -math.inf
         self._answered: set[str] = set()
 
-    def record(self, key: str, now: float) -> None:
-        """Note that a caller has waited for a refresh, which has answered its key."""
-        self._ends_at, self._answered = now + self._lasts_s, {key}
+    def record(self, key: str, began_at: float, now: float) -> None:
+        """Note that a caller has waited from `began_at` for a refresh that answered its key."""
+        if began_at >= self._recorded_at:  # otherwise it has shared the recorded one
+            self._recorded_at, self._answered = now, set()
+        self._answered.add(key)
 
     def answers(self, key: str, now: float) -> bool:
         """Whether the key needs no refresh of its own."""
-        if now >= self._ends_at or key in self._answered:
+        if now >= self._recorded_at + self._lasts_s or key in self._answered:
             return False
         self._answered.add(key)
         return True

@@ -374,13 +374,13 @@ class Router:
             if delay_s := self._rejections.delay_s(caller, owner.key, epoch, self._clock()):
                 await wait_for_change(owner.key, [self._changes], delay_s)
             return self._table.owner(key)
-        key = key_text(key)
-        if has_new_target(owner, epoch) or self._recent_refresh.answers(key, self._clock()):
+        key, began_at = key_text(key), self._clock()
+        if has_new_target(owner, epoch) or self._recent_refresh.answers(key, began_at):
             return owner
         with contextlib.suppress(TimeoutError):  # the refresh's own timeout grows in an outage
             async with asyncio.timeout(REFRESH_EVERY_S + self._refresh_timeout_s):
                 await self._wait_for_new_target(key, epoch)
-        self._recent_refresh.record(key, self._clock())
+        self._recent_refresh.record(key, began_at, self._clock())
         return self._table.owner(key)
 
     async def _wait_for_new_target(self, key: str, epoch: int) -> None:

@@ -113,6 +113,20 @@ async def test_one_refresh_answers_each_key_of_a_batch_once(cluster, router):
     assert cluster.now() - began_at == pytest.approx((round_count - 1) * REFRESH_EVERY_S, abs=0.05)
 
 
+@pytest.mark.parametrize("send_s", [0, 0.001])
+async def test_concurrent_loops_each_make_one_attempt_for_a_refresh(cluster, router, send_s):
+    async def seconds_for_attempts(owner):
+        began_at = cluster.now()
+        for _ in range(20):
+            await asyncio.sleep(send_s)
+            await router.misdirected(owner.key, owner.epoch)
+        return cluster.now() - began_at
+
+    owners = await asyncio.gather(*map(router.lookup, range(5)))
+    await cluster.advance(5)
+    assert min(await asyncio.gather(*map(seconds_for_attempts, owners))) > 17 * REFRESH_EVERY_S
+
+
 async def test_an_old_refresh_answers_no_key(cluster, router):
     first, second = await asyncio.gather(*map(router.lookup, "xy"))
     await cluster.advance(5)
