@@ -10,6 +10,7 @@ from enum import Enum, auto
 from math import inf
 from typing import Final
 
+from coordinator.core.model.events import Event
 from coordinator.core.model.shard import Shard
 
 TRIED_MAX: Final = 8
@@ -99,8 +100,8 @@ class FailedShards(dict[str, FailedShard]):
     """The newest epoch that is known to have started."""
     probe_at: float | None = None
     """While no start succeeds, when a healthy shard is next moved as a probe."""
-    lost_probe = ""
-    """The key of a probe whose stop has failed, until some shard starts."""
+    lost_probe: Event | None = None
+    """The handoff of a probe whose stop has failed, until some shard starts."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -145,7 +146,7 @@ class FailedShards(dict[str, FailedShard]):
             if known.starts and self.started_epoch < known.starts.first_epoch < epoch:
                 # The outage may be over.
                 known.retry_at = min(known.retry_at, known.last_at + RETRY_FIRST_S)
-        self.started_epoch, self.probe_at, self.lost_probe = epoch, None, ""
+        self.started_epoch, self.probe_at, self.lost_probe = epoch, None, None
 
     def unexplained(self) -> int:
         """Count the shards since whose first failed start no shard has started."""

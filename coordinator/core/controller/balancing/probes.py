@@ -33,7 +33,7 @@ def plan_probe(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
         return []
     if balancer.budget_caps_all and not soft.balancer.budget.available(len(namespace.shards), now):
         return []
-    if awaits_lost_probe(namespace, soft):
+    if awaits_lost_probe(namespace, soft, at_ms):
         return []
     if soft.traffic.has_failing_store(besides=soft.cut_off):
         move = _lightest_move(namespace, soft, _target_for_store(namespace, soft, now), now)

@@ -3,6 +3,7 @@
 import pytest
 
 from coordinator.core.commands import Acknowledge, FailedStop, RecordFailedStops
+from coordinator.core.controller.balancing import lost_probe
 from coordinator.core.controller.balancing.lost_probe import PROBE_NOTE
 from coordinator.core.health import exclusions
 from coordinator.core.model import events
@@ -92,3 +93,27 @@ def test_probes_resume_once_a_shard_has_started():
     world.run_for(seconds=5).fail_starts_of({*KEYS, "newer"})
     world.apply_command(cmd.declare_shards("newer"))
     world.run_until(lambda _: len(world.probes) == 2, within_s=60)
+
+
+def test_a_new_executor_is_filled_although_the_probe_stays_broken():
+    world = Outage().run_for(seconds=30)
+    world.add_executor("e3")
+    world.saves_fail = False
+    world.fail_starts_of({"new", *world.probes})
+    world.run_until(lambda _: bool(world.executors["e3"].running), within_s=PROBE_EVERY_S)
+
+
+def test_a_new_executor_costs_one_further_probe_in_an_outage():
+    world = Outage().run_for(seconds=30)
+    world.add_executor("e3")
+    world.fail_starts_of(KEYS)
+    assert len(world.run_for(seconds=3 * PROBE_EVERY_S).probes) == 2
+
+
+def test_balancing_resumes_although_the_probe_stays_broken(monkeypatch):
+    monkeypatch.setattr(lost_probe, "WAIT_MAX_S", 2 * PROBE_EVERY_S)
+    world = Outage().run_for(seconds=30)
+    world.saves_fail = False
+    world.fail_starts_of({"new", *world.probes})
+    assert len(world.run_for(seconds=PROBE_EVERY_S).probes) == 1
+    world.run_until(lambda _: not world.soft_state.verdicts.outages, within_s=PROBE_EVERY_S)
