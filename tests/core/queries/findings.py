@@ -24,10 +24,20 @@ def holds_by_name(world: World):
     holds = current_holds(world)
     for hold in holds:
         assert_advice_uses_real_commands(hold.reason)
-        # Only the operator can choose the shard that is risked on a crashing executor.
         unnamed = re.findall(r" (KEY|JOB|NAME|ID)\b", remedy("jobs", hold.reason, hold.names))
-        assert not unnamed or hold.reason == "crashes", hold
+        assert set(unnamed) <= names_left_to_the_operator(hold), hold
     return {f"{hold.kind}/{hold.reason}": hold for hold in holds}
+
+
+def names_left_to_the_operator(hold):
+    """The placeholders in a hold's advice that the leader cannot fill in."""
+    if hold.reason == "crashes":
+        return {"KEY"}  # only the operator can choose the shard that is risked on such an executor
+    if hold.reason in ("jobs_failing", "job_widespread"):
+        # An executor's report may lack the job's name, or the shards for which it fails.
+        mentions = {"JOB": "Job ", "KEY": ", such as "}
+        return {name for name, mention in mentions.items() if mention not in hold.message}
+    return set()
 
 
 def assert_advice_uses_real_commands(reason):
