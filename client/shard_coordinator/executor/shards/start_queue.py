@@ -2,12 +2,17 @@
 
 A queued start has no task or handle yet. Creating those for tens of thousands of shards at once
 would block the event loop for longer than the lease.
+
+Callers may ask for new keys faster than those can start. If they always went first, a shard that
+has moved here would never start, and its drain would never succeed. So the others get some turns.
 """
 
 import contextvars
 from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
+
+_OVERTAKES_MAX: Final = 3  # promoted starts in a row, while others wait
 
 
 class QueuedStart(NamedTuple):
@@ -26,6 +31,7 @@ class StartQueue:
         self._with_slot: Final[set[str]] = set()
         self._promoted: Final[OrderedDict[str, QueuedStart]] = OrderedDict()
         self._others: Final[OrderedDict[str, QueuedStart]] = OrderedDict()
+        self._overtakes = 0
 
     def add(self, key: str, *, is_start: bool, is_promoted: bool) -> None:
         """Queue a start."""
@@ -39,7 +45,10 @@ class StartQueue:
 
     def take_due(self) -> Iterator[QueuedStart]:
         """Yield a start for each free slot, which it holds until `free`."""
-        while len(self._with_slot) < self._slots and (queue := self._promoted or self._others):
+        while len(self._with_slot) < self._slots and (self._promoted or self._others):
+            is_overtaking = self._promoted and self._others and self._overtakes < _OVERTAKES_MAX
+            self._overtakes = self._overtakes + 1 if is_overtaking else 0
+            queue = self._promoted if is_overtaking else self._others or self._promoted
             key, start = queue.popitem(last=False)
             self._with_slot.add(key)
             yield start

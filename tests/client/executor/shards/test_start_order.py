@@ -2,6 +2,7 @@
 
 import asyncio
 import contextvars
+import itertools
 from unittest.mock import AsyncMock
 
 import pytest
@@ -29,6 +30,35 @@ async def test_a_requested_shard_does_not_wait_behind_hundreds_of_slow_starts(
             assert (await switchboard.owned(key, timeout_s=60)).key == key
             assert shard_cluster.now() - began_at < 2.5  # for a free slot, and for its own start
         assert len(executor.running()) < 200
+
+
+async def test_endless_requests_for_new_keys_do_not_keep_another_shard_from_starting():
+    started = []
+
+    async def load(shard):
+        await asyncio.sleep(0.1)
+        started.append(shard.key)
+
+    async def request_new_keys(caller):
+        for number in itertools.count():
+            await switchboard.call(f"new-{caller}-{number}", AsyncMock(), pytest.fail)
+
+    options = {"on_start": load, "on_stop": AsyncMock(), "max_concurrent_callbacks": 1}
+    async with (
+        LocalCluster() as cluster,
+        cluster.executor("a", **options) as executor,
+        cluster.router() as router,
+        cluster.operator() as operator,
+    ):
+        switchboard = Switchboard(executor, router)
+        callers = [asyncio.create_task(request_new_keys(caller)) for caller in range(10)]
+        await cluster.until(lambda: len(started) > 10)
+        await operator.declare_shards("test", [f"quiet-{number}" for number in range(20)])
+        started.clear()
+        await cluster.advance(4)
+        for caller in callers:
+            caller.cancel()
+    assert 5 <= sum(key.startswith("quiet") for key in started[:30]) <= 8
 
 
 async def test_a_queued_start_has_no_task_and_inherits_no_other_starts_variables():
