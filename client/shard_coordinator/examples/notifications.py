@@ -34,6 +34,8 @@ IDLE_S: Final = 60.0
 """A device's shard ends when it has had no message for this long."""
 PUSH_TIMEOUT_S: Final = 5.0
 """The gateway finishes or abandons a push within this time."""
+STARTS_MAX: Final = 500
+"""Far above the default, so that the starts that wait after a crash do not delay new devices."""
 OUTBOX_MAX: Final = 1_000
 
 type Batch = dict[str, list[str]]
@@ -135,6 +137,7 @@ class Notifications:
                 address=address,
                 state=self.open_device,
                 finish_timeout_s=FINISH_TIMEOUT_S,
+                max_concurrent_callbacks=STARTS_MAX,
             )
             self._executor.task(self.push_messages)
             self._switchboard = Switchboard(self._executor, router)

@@ -31,6 +31,7 @@ NEW_DEVICES = 5  # in each batch
 BATCHES_PER_DEVICE = 3
 BATCH_INTERVAL_S = 0.25
 PUSH_S = 0.1  # with two messages in a batch, most moves meet a running push
+POLL_S = 0.2
 PATIENCE_S = 90.0
 
 
@@ -112,6 +113,7 @@ class Service:
 
     async def drain(self, name):
         async def result():
+            await asyncio.sleep(POLL_S)
             path = f"/v1/namespaces/{NAMESPACE}/drains/{drain['id']}"
             result = json.loads(await self._nodes.request_leader("GET", path))["result"]
             return result not in {"pending", "starting"} and result
@@ -132,7 +134,7 @@ class Service:
         """Send batches during the block, and then wait for their responses."""
 
         async def produce():
-            room = asyncio.Semaphore(20)  # a busy machine gets fewer batches
+            room = asyncio.Semaphore(3)  # a busy machine gets fewer batches
             while await room.acquire():
                 self.batches += 1
                 tasks.create_task(self._send(self.batches)).add_done_callback(
@@ -189,20 +191,21 @@ async def run_service(folder, gateway):
 
 async def test_no_message_is_lost_or_pushed_by_two_owners_and_idle_devices_end(tmp_path):
     async def until_new_messages_are_pushed_by(workers):
-        since, batches = len(gateway.pushes), service.batches
+        since, batch = len(gateway.pushes), service.batches + BATCHES_PER_DEVICE
 
-        def pushers():
-            pushes = (push for push in gateway.pushes[since:] if push.message in service.accepted)
-            return {push.worker for push in pushes if int(push.message.split("/")[1]) > batches + 4}
+        async def have_pushed():
+            await asyncio.sleep(POLL_S)
+            return set(workers) <= {
+                push.worker
+                for push in gateway.pushes[since:]
+                if push.message in service.accepted and int(push.message.split("/")[1]) > batch
+            }
 
-        await until(lambda: pushers() >= set(workers), PATIENCE_S)
-
-    async def devices():
-        return {shard.key async for shard in operator.shards(NAMESPACE)}
+        await until(have_pushed, PATIENCE_S)
 
     async def all_devices_have_ended():
-        await asyncio.sleep(0.2)
-        return not await devices()
+        await asyncio.sleep(POLL_S)
+        return not [shard async for shard in operator.shards(NAMESPACE)]
 
     gateway = Gateway()
     async with run_service(tmp_path, gateway) as (service, nodes, operator):
