@@ -1,14 +1,28 @@
 """The list of `Executor(keys=...)`, which names every shard that the executor may run.
 
-The executor does not start an assigned key that the list lacks, and asks the leader about it:
+A key is *unlisted* if it has a shard, but this executor's list lacks it. Heartbeats report such
+keys, and the leader answers whether another executor lists them. What happens to an unlisted key
+that is assigned here depends on that answer, and on whether its shard has started:
 
-    another executor lists it    it is declined, and the leader moves it there
-    none lists it                it ends
-    none does, but it must stay  it runs: its removal is held, or the coordinator keeps it
+    The key is           Not started                      Started
+    not yet answered     waits, and is declined           runs
+    listed elsewhere     waits, and is declined           is declined after `_DECLINE_INTERVALS`,
+                                                          and ends if it then cannot move
+    listed nowhere       ends                             ends
+      but held           starts                           runs
+      but not removable  starts, unless `StrictKeys`      is asked to end again later
+
+- *Declined*: the leader is asked to move the shard to an executor that lists it.
+- *Held*: the key vanished with most others, so the list is probably wrong. See `holds.py`.
+- *Not removable*: the coordinator has refused to end the shard, as it does for a pinned one.
+
+A shard ends only once two reads have lacked its key: see `Missing` in `follower.py`. No shard
+starts before the first read, but if that fails or is overdue, all do until a read succeeds.
 """
 
 import asyncio
 import contextlib
+import enum
 import logging
 import math
 from collections.abc import Mapping
@@ -39,6 +53,14 @@ FIRST_READ_WAIT_S: Final = 5.0  # how long starts wait for the first list
 _OVERDUE_MIN_S: Final = 1.0  # a read is overdue after this, and twice the time of the one before
 
 
+class _FirstRead(enum.Enum):
+    """Whether the executor has a list yet."""
+
+    AWAITED = enum.auto()  # no shard starts
+    FAILED = enum.auto()  # or is overdue; every shard starts
+    SUCCEEDED = enum.auto()  # a later read that fails keeps the last list
+
+
 class CompleteList(KeyFollower):
     """Lets an executor run only its listed keys, and restarts those whose version changes."""
 
@@ -53,14 +75,15 @@ class CompleteList(KeyFollower):
         self._retirements: Final = components.retirements
         self._is_strict: Final = isinstance(source, StrictKeys)
         self._reports: Final = ListReports()
-        self._has_list: bool | None = None  # None while starts wait for the first read
+        self._first_read = _FirstRead.AWAITED
         self._overdue_s = FIRST_READ_WAIT_S
         self._versions: Final = VersionChanges(interval_s)
-        self._refused: set[str] = set()  # the keys whose start `may_start` has prevented
-        self._kept: set[str] = set()  # unlisted keys that the coordinator does not end
-        self._last_versions: dict[str, object] = {}  # of the own keys that have left the list
-        self._compared: object = None
-        self._unlisted_in_table: set[str] = set()
+        # These three have only unlisted keys that are assigned to this executor.
+        self._waiting_keys: set[str] = set()  # `_may_start` has prevented their start
+        self._unremovable_keys: set[str] = set()
+        self._last_versions: dict[str, object] = {}  # from when they were listed
+        self._unlisted_in_table: set[str] = set()  # of all executors
+        self._last_comparison: object = None  # for which that set is valid
         components.connect_key_list(
             may_start=self._may_start,
             warning=self.problems.text,
@@ -79,27 +102,31 @@ class CompleteList(KeyFollower):
             return "the token may not create shards; use one with the worker role"
         return ""
 
+    @property
+    def _has_list(self) -> bool:
+        return self._first_read is _FirstRead.SUCCEEDED
+
     def _is_allowed(self, key: str) -> bool:
         # Without any list, an outage of the list's source would stop every restarted executor.
-        if key in self or self._has_list is False:
+        if key in self or self._first_read is _FirstRead.FAILED:
             return True
-        must_stay = key in self._holds.held or key in self._kept
+        must_stay = key in self._holds.held or key in self._unremovable_keys
         return must_stay and key in self._reports.listed_nowhere
 
     def _may_start(self, key: str) -> bool:
         if self._is_allowed(key):
             return True
-        if key not in self._refused:
-            self._refused.add(key)
+        if key not in self._waiting_keys:
+            self._waiting_keys.add(key)
             self._read_due.set()  # the key may be newer than the list
         return False
 
     def _start_allowed(self) -> None:
-        if allowed := set(filter(self._is_allowed, self._refused)):
-            self._refused -= allowed
+        if allowed := set(filter(self._is_allowed, self._waiting_keys)):
+            self._waiting_keys -= allowed
             self._runner.observe_lease()
             self._runner.feed(TimePassed())
-            if not self._refused:
+            if not self._waiting_keys:
                 self._read_due.clear()
 
     def _record_response(self, sent: KeyListReport, listed_elsewhere: list[str]) -> None:
@@ -128,7 +155,7 @@ class CompleteList(KeyFollower):
         if self._has_list:
             self._set_stale(is_stale=True)
         else:
-            self._has_list = False
+            self._first_read = _FirstRead.FAILED
             self._start_allowed()
 
     def _set_stale(self, *, is_stale: bool) -> None:
@@ -142,7 +169,9 @@ class CompleteList(KeyFollower):
         changes = await self._timed_read()
         if changes is not None:
             self._restart_updated(changes)
-        self._has_list = self._has_list or changes is not None
+            self._first_read = _FirstRead.SUCCEEDED
+        elif not self._has_list:
+            self._first_read = _FirstRead.FAILED
         self._start_allowed()
         if not self._has_list:
             self._set_stale(is_stale=False)  # it runs whatever it gets
@@ -151,33 +180,36 @@ class CompleteList(KeyFollower):
             await self._router.ready(_TABLE_TIMEOUT_S)
         await self._compare_with_table()
         assigned, now = self._assigned(), loop.time()
-        own = set(filterfalse(self._listing.versions.__contains__, assigned))
-        unlisted = own | self._unlisted_in_table
-        self._refused &= own
-        self._kept &= own
-        self._last_versions = {k: v for k, v in self._last_versions.items() if k in own}
-        # A new key may have arrived during the read. After a failed read, the old list is final.
-        own = {key for key in own if key in assigned_before}
-        self._report(own, unlisted, began_at)
+        unlisted_here = set(filterfalse(self._listing.versions.__contains__, assigned))
+        unlisted = unlisted_here | self._unlisted_in_table
+        self._forget_all_but(unlisted_here)
+        # A key that was assigned during the read may be newer than the list.
+        missing_here = {key for key in unlisted_here if key in assigned_before}
+        self._report(missing_here, unlisted, began_at)
         self._set_stale(is_stale=changes is None)
         if changes is None:
-            return
+            return  # no shard ends because of an old list
         if not self._is_strict and self._holds.may_inherit(now):
             running = len(self._table) + sum(not self._table.has_entry(key) for key in assigned)
             self._holds.inherit(unlisted, running, len(self._listing.versions), now)
-        self._record_unlisted(unlisted, own, now)
+        self._record_unlisted(unlisted, missing_here, now)
         self._end_started(now)
-        await self._end_unstarted(assigned, now)
+        await self._end_waiting(assigned, now)
+
+    def _forget_all_but(self, keys: set[str]) -> None:
+        self._waiting_keys &= keys
+        self._unremovable_keys &= keys
+        self._last_versions = {k: v for k, v in self._last_versions.items() if k in keys}
 
     def _pause_s(self) -> float:
         confirmed = {key for key, missing in self._missing.items() if missing.is_confirmed}
-        if self._refused - confirmed:  # their shards count as starting until the next read
+        if self._waiting_keys - confirmed:  # their shards count as starting until the next read
             return min(self._interval_s, READ_EVERY_S)
         return self._interval_s
 
     async def _compare_with_table(self) -> None:
-        if self._compared != self._comparison():
-            self._compared = self._comparison()
+        if self._last_comparison != self._comparison():
+            self._last_comparison = self._comparison()
             unlisted = await missing_from(self._listing.versions, self._table.owned_keys())
             self._unlisted_in_table = set(unlisted)
 
@@ -193,26 +225,30 @@ class CompleteList(KeyFollower):
         restarted = filter(self._runner.reconciler.is_assigned, changes.updated)
         self._versions.record_read(restarted, asyncio.get_running_loop().time())
         for key in sorted(updated):
-            is_own = self._runner.reconciler.is_assigned(key)
-            if is_own:
+            is_assigned = self._runner.reconciler.is_assigned(key)
+            if is_assigned:
                 _log.info("key_version_changed shard=%r", key)
             self._runner.restart(key)
-            if is_own or not self._table.has_entry(key):  # it may be parked, or await a retry
+            if is_assigned or not self._table.has_entry(key):  # it may be parked, or await a retry
                 self._reports.add_updated(key)
                 self._heartbeats.send_now()
 
-    def _report(self, own: set[str], unlisted: set[str], read_at: float) -> None:
+    def _report(self, missing_here: set[str], unlisted: set[str], read_at: float) -> None:
         reports = self._reports
-        has_news = reports.set_unlisted(self._listing.digest, own, unlisted - own)
-        declined = sorted(key for key in own if key in self._refused or self._differs(key, read_at))
+        has_news = reports.set_unlisted(self._listing.digest, missing_here, unlisted - missing_here)
+        declined = sorted(
+            key
+            for key in missing_here
+            if key in self._waiting_keys or read_at >= self._decline_at(key)
+        )
         if has_news or declined != reports.declined:
             self._heartbeats.send_now()
         reports.declined = declined
 
-    def _differs(self, key: str, at: float) -> bool:
-        """Whether, at this time, another executor had listed the key for too long to be behind."""
+    def _decline_at(self, key: str) -> float:
+        """Return when to decline a started shard. That is never, if no other executor lists it."""
         since = self._reports.listed_elsewhere_at.get(key, math.inf)
-        return at >= since + _DECLINE_INTERVALS * self._interval_s
+        return since + _DECLINE_INTERVALS * self._interval_s
 
     def _end_started(self, now: float) -> None:
         if not self._missing:
@@ -220,21 +256,22 @@ class CompleteList(KeyFollower):
         for shard in self._runner.granted():
             if not self._may_end(shard.key, now):
                 continue
-            is_overdue = self._differs(shard.key, now - self._interval_s - MOVE_TIMEOUT_S)
+            # The key is declined only at the next read, which can be an interval later.
+            is_overdue = now - self._interval_s - MOVE_TIMEOUT_S >= self._decline_at(shard.key)
             cannot_move = is_overdue and not self._runner.reconciler.is_awaited(shard.key)
             if shard.key in self._reports.listed_nowhere or cannot_move:
                 self._finish(shard, now)
 
-    async def _end_unstarted(self, assigned: Mapping[str, tuple[int, str]], now: float) -> None:
-        unstarted = [key for key in self._missing if key in self._refused]
+    async def _end_waiting(self, assigned: Mapping[str, tuple[int, str]], now: float) -> None:
+        waiting = [key for key in self._missing if key in self._waiting_keys]
         self.problems.set_keys(
             "keys_not_started",
-            [key for key in unstarted if now >= self._missing[key].since + MOVE_TIMEOUT_S],
+            [key for key in waiting if now >= self._missing[key].since + MOVE_TIMEOUT_S],
             "not in this executor's list, and can neither move nor end",
         )
         refs = [
             EpochRef(key, assigned[key][0])
-            for key in unstarted
+            for key in waiting
             if key in self._reports.listed_nowhere and self._may_end(key, now)
         ]
         for start in range(0, len(refs), BATCH_MAX):
@@ -246,5 +283,5 @@ class CompleteList(KeyFollower):
                 if ref.key not in kept:
                     del self._missing[ref.key]  # another lookup may create it again
                 elif not self._is_strict:
-                    self._kept.add(ref.key)
+                    self._unremovable_keys.add(ref.key)
         self._start_allowed()
