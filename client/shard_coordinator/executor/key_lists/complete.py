@@ -110,7 +110,7 @@ class CompleteList(KeyFollower):
         # Without any list, an outage of the list's source would stop every restarted executor.
         if key in self or self._first_read is _FirstRead.FAILED:
             return True
-        must_stay = key in self._holds.held or key in self._unremovable_keys
+        must_stay = key in self._holds.held_keys or key in self._unremovable_keys
         return must_stay and key in self._reports.listed_nowhere
 
     def _may_start(self, key: str) -> bool:
@@ -189,9 +189,9 @@ class CompleteList(KeyFollower):
         self._set_stale(is_stale=changes is None)
         if changes is None:
             return  # no shard ends because of an old list
-        if not self._is_strict and self._holds.may_inherit(now):
+        if not self._is_strict and self._holds.is_starting_up(now):
             running = len(self._table) + sum(not self._table.has_entry(key) for key in assigned)
-            self._holds.inherit(unlisted, running, len(self._listing.versions), now)
+            self._holds.compare_with_running(unlisted, running, len(self._listing.versions), now)
         self._record_unlisted(unlisted, missing_here, now)
         self._end_started(now)
         await self._end_waiting(assigned, now)

@@ -124,7 +124,7 @@ class KeyFollower(abc.ABC):
         self._holds.forget_ended(unlisted, now)
         self.problems.set_keys(
             "mass_removal_held",
-            self._holds.held & unlisted,
+            self._holds.held_keys & unlisted,
             "missing from the list but still running, because that is most of the shards;"
             " correct the list, or use `shardctl shard delete`",
         )
@@ -135,7 +135,7 @@ class KeyFollower(abc.ABC):
 
     def _may_end(self, key: str, now: float) -> bool:
         missing = self._missing.get(key)
-        if missing is None or not missing.is_confirmed or key in self._holds.held:
+        if missing is None or not missing.is_confirmed or key in self._holds.held_keys:
             return False
         has_table = self._router.is_ready and not self._router.is_stale
         return has_table and now >= missing.finished_at + FINISH_AGAIN_S

@@ -72,7 +72,7 @@ class PartialList(follower.KeyFollower):
         if (owner := self._router.owner(key)) is None:
             return None
         removal = self._removed.get(key)
-        if removal is None or key in self._holds.held:
+        if removal is None or key in self._holds.held_keys:
             return _Removal(owner.epoch, owner.epoch, now)
         if owner.epoch == removal.first_epoch:
             return removal
