@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from shard_coordinator._support.contexts import job_attempt
-from shard_coordinator._support.frameworks.flask_sessions import free_last_connection
+from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.in_use import in_use_manager
 from shard_coordinator._support.thread_gate import thread_gate
@@ -346,7 +346,8 @@ class Shard:
             raise RuntimeError(
                 "wait_for_stop() would block the event loop; an async task is cancelled instead"
             )
-        free_last_connection(waits=timeout_s != 0)
+        for framework in loaded_frameworks():
+            framework.before_stop_check(waits=timeout_s != 0)
         deadline = time.monotonic() + (math.inf if timeout_s is None else timeout_s)
         while not self._must_stop():
             if (left_s := deadline - time.monotonic()) <= 0:

@@ -7,7 +7,7 @@ import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator._support.frameworks.django_connections import close_broken_connections
+from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 from shard_coordinator.errors import FencedOut
@@ -144,5 +144,6 @@ class Functions:
 
 
 def _call_in_thread(function: Callable[..., Any], arguments: Sequence[object]) -> Any:
-    close_broken_connections()
+    for framework in loaded_frameworks():
+        framework.before_store_call()
     return function(*arguments)

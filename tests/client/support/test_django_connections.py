@@ -4,7 +4,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from shard_coordinator._support.frameworks import django_connections
+from shard_coordinator._support.frameworks.django import connections
 
 HEALTHY = {"errors_occurred": False, "in_atomic_block": False, "autocommit": True}
 FAILED = HEALTHY | {"errors_occurred": True}
@@ -28,6 +28,6 @@ def test_only_a_broken_connection_is_closed(
     pytest.importorskip("django")
     one, db = Mock(**state), Mock(Error=OSError)
     one.is_usable.return_value, db.connections.all.return_value = is_usable, [one]
-    monkeypatch.setattr(django_connections, "django_db", lambda: db)
-    django_connections.close_broken_connections(checks_idle=checks_idle)
+    monkeypatch.setattr(connections, "django_db", lambda: db)
+    connections.close_broken_connections(checks_idle=checks_idle)
     assert (one.is_usable.call_count, one.close.call_count) == (pings, closes)

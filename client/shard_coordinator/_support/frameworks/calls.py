@@ -1,73 +1,91 @@
 """Calls user code in a thread with its own framework state. Use a copy of the context variables."""
 
+import asyncio
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
-from shard_coordinator._support.frameworks import django_connections, django_locals
-from shard_coordinator._support.frameworks.flask_context import OwnAppContext, current_app
-from shard_coordinator._support.frameworks.flask_extensions import sessions_of
-from shard_coordinator._support.frameworks.flask_sessions import (
-    ShardSession,
-    explain_session_timeout,
-    has_lite_session,
-    watch_task_session,
-)
+from shard_coordinator._support.frameworks.loaded import loaded_frameworks
+from shard_coordinator._support.frameworks.protocol import CallContext, Framework, RunState
+
+_REPAIR_INTERVAL_S: Final = 1.0
 
 
 def call_with_own_state[T](function: Callable[[], T]) -> T:
     """Return the function's result."""
-    app_context = _enter()
+    contexts = _enter()
     try:
         result = function()
     except BaseException as error:
-        if app_context is not None:
-            explain_session_timeout(current_app(), error)
-            app_context.close(error)
+        for context in contexts:
+            context.explain(error)
+            context.close(error)
         raise
     finally:
-        django_locals.reset_locale()
-    if app_context is not None:
-        app_context.close()
+        for framework in loaded_frameworks():
+            framework.after_call()
+    for context in contexts:
+        context.close()
     return result
 
 
 def call_task[T](function: Callable[[], T]) -> T:
     """Like `call_with_own_state`, for a plain task in its own thread."""
-    frees_at_checks = has_lite_session(current_app())
-
-    def call() -> T:
-        watch_task_session(current_app(), frees_at_checks=frees_at_checks)
-        return function()
-
-    return call_with_own_state(call)
+    for framework in loaded_frameworks():
+        function = framework.wrap_task(function)
+    return call_with_own_state(function)
 
 
-def _enter() -> OwnAppContext | None:
-    django_locals.copy_locals()
-    django_locals.forget_inherited_caches()
-    return None if current_app() is None else OwnAppContext()
+def call_job[T](function: Callable[[], T]) -> T:
+    """Like `call_with_own_state`, for a plain job in a thread that other runs reuse."""
+    for framework in loaded_frameworks():
+        framework.between_jobs()
+    try:
+        return call_with_own_state(function)
+    finally:
+        for framework in loaded_frameworks():
+            framework.between_jobs()
+
+
+def _enter() -> list[CallContext]:
+    return [context for one in loaded_frameworks() if (context := one.enter_call())]
+
+
+async def keep_repairing() -> None:
+    """Call `Framework.repair` periodically."""
+    loaded_frameworks()  # so that the usual imports happen on entry, and not in a user's call
+    while True:
+        await asyncio.sleep(_REPAIR_INTERVAL_S)
+        for framework in loaded_frameworks():
+            await framework.repair()
 
 
 class StartAndStop:
-    """Passes the `db.session` of a shard's start on to its stop."""
+    """Passes the state of a shard's start on to its stop."""
 
-    _session: ShardSession | None = None
+    def __init__(self) -> None:
+        self._states: Final[dict[Framework, RunState]] = {}
+
+    def states(self) -> list[RunState]:
+        """Return this run's state for each framework that is in use now."""
+        for framework in loaded_frameworks():
+            if framework not in self._states:
+                self._states[framework] = framework.new_run_state()
+        return list(self._states.values())
 
     def start[T](self, function: Callable[..., T], *args: object) -> T:
         """Call the start."""
-        if not (sessions := sessions_of(current_app())):
-            return function(*args)
-        session = ShardSession(sessions)
+        states = self.states()
+        for state in states:
+            state.before_start()
         result = function(*args)
-        session.suspend()
-        self._session = session
+        for state in states:
+            state.after_start()
         return result
 
     def stop[T](self, function: Callable[..., T], *args: object) -> T:
         """Call the stop."""
-        session, self._session = self._session, None
-        if session is not None:
-            session.resume()
+        for state in self.states():
+            state.before_stop()
         return function(*args)
 
 
@@ -78,31 +96,29 @@ class GeneratorSteps[T]:
         self._generator, self._ended = generator, ended
         self._halves: Final = StartAndStop()
         self._has_begun = False
-        self._app_context: OwnAppContext | None = None
-        self._transactions: list[Any] = []  # Django's, which other shards must not write to
+        self._contexts: list[CallContext] = []
 
     def advance(self) -> T:
         """Return the next value, or `ended`."""
         half = self._halves.stop
         if not self._has_begun:
-            self._has_begun, self._app_context, half = True, _enter(), self._halves.start
-        django_connections.close_broken_connections(checks_idle=True)
-        replaced = django_connections.swap_connections(self._transactions)
+            self._has_begun, self._contexts, half = True, _enter(), self._halves.start
+        for state in self._halves.states():
+            state.before_step()
         try:
             value: T = half(next, self._generator, self._ended)
         except BaseException as error:
             self.close(error)
             raise
         finally:
-            for connection in django_connections.swap_connections(replaced):
-                connection.close()
-            self._transactions = django_connections.take_transactions()
+            for state in self._halves.states():
+                state.after_step()
         if value is self._ended:
             self.close()
         return value
 
     def close(self, error: BaseException | None = None) -> None:
-        """Tear down the Flask context, if that has not happened yet."""
-        app_context, self._app_context = self._app_context, None
-        if app_context is not None:
-            app_context.close(error)
+        """Tear down the generator's state, if that has not happened yet."""
+        contexts, self._contexts = self._contexts, []
+        for context in contexts:
+            context.close(error)

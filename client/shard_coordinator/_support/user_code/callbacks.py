@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from shard_coordinator._support.frameworks.calls import call_with_own_state
-from shard_coordinator._support.frameworks.django_connections import django_db
+from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.thread_cpu import known_threads
@@ -179,5 +179,5 @@ class CallbackThread:
         while work := self._queue.get():
             work()
             del work  # an idle thread must not keep a stopped shard's state alive
-        if db := django_db():  # Django's pool does not reclaim an ended thread's connection
-            db.connections.close_all()
+        for framework in loaded_frameworks():
+            framework.end_thread()

@@ -10,9 +10,7 @@ from typing import Any, Concatenate, Final
 
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.frameworks.calls import call_task
-from shard_coordinator._support.frameworks.django_locals import copy_locals
-from shard_coordinator._support.frameworks.flask_context import current_app
-from shard_coordinator._support.frameworks.flask_sessions import report_shared_session
+from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
@@ -164,8 +162,8 @@ class TaskRun(Run):
         call = functools.partial(self._function, self._shard, **inputs)
         body = call() if is_async(self._function) else await self._call_in_thread(call)
         if isinstance(body, Coroutine):  # also from a lambda, or from a decorator's wrapper
-            copy_locals()
-            report_shared_session(current_app())
+            for framework in loaded_frameworks():
+                framework.enter_async_task()
             work = body if self._recorder is None else self._recorder.measure(self._shard, body)
             await self.scope.run(work, body)
 

@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.frameworks.calls import GeneratorSteps
-from shard_coordinator._support.frameworks.flask_context import current_app
+from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator.ownership.shard import Shard
 
@@ -34,17 +34,15 @@ def in_one_thread[T](
     """Turn a plain generator function into an async one.
 
     There are enough threads for `concurrency` starts and as many stops at a time, and more while
-    all are busy. A thread ends with its last shard.
-
-    In a Flask context, each shard has its own thread. The teardown after a stop closes the thread's
-    `scoped_session`, and would discard the changes of other shards.
+    all are busy. A thread ends with its last shard. A framework may ask for a thread per shard.
     """
     shard_counts = Counter[CallbackThread]()
 
     async def run(shard: Shard) -> AsyncGenerator[T]:
         steps = GeneratorSteps(function(shard), _ENDED)
         advance: Any = partial(contextvars.copy_context().run, steps.advance)
-        shared = shard_counts if current_app() is None else ()
+        needs_own = any(framework.needs_own_thread() for framework in loaded_frameworks())
+        shared = () if needs_own else shard_counts
         idle = [thread for thread in shared if not thread.is_busy]
         is_full = idle and len(shard_counts) >= 2 * concurrency
         thread = min(idle, key=shard_counts.__getitem__) if is_full else CallbackThread()

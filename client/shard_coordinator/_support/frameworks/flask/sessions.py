@@ -25,7 +25,7 @@ import threading
 from collections.abc import Iterator
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.flask_extensions import (
+from shard_coordinator._support.frameworks.flask.extensions import (
     LiteSessions,
     Sessions,
     sessions_of,

@@ -14,14 +14,15 @@ import logging
 import sys
 from typing import Any, Final
 
-from shard_coordinator._support.frameworks.flask_extensions import (
+from shard_coordinator._support.frameworks.flask.extensions import (
     LiteSessions,
     has_transactions,
     holds_only_sessions,
     sessions_of,
 )
-from shard_coordinator._support.frameworks.flask_sessions import (
+from shard_coordinator._support.frameworks.flask.sessions import (
     can_have_sessions_on_loop,
+    explain_session_timeout,
     report_shared_session,
     report_unsaved_changes,
 )
@@ -72,6 +73,10 @@ class OwnAppContext:
         self._variables.run(self._context.push)
         for variable, value in self._variables.items():
             variable.set(value)
+
+    def explain(self, error: BaseException) -> None:
+        """Add the remedy to an error that another shard's session may have caused."""
+        explain_session_timeout(current_app(), error)
 
     def close(self, error: BaseException | None = None) -> None:
         """Call the application's teardown functions in this thread, and log their errors."""

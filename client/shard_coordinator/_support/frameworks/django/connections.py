@@ -16,8 +16,6 @@ from shard_coordinator._support.forks import register_after_fork
 
 _log: Final = logging.getLogger("shard_coordinator.callbacks")
 
-_REPAIR_INTERVAL_S: Final = 1.0
-
 _checks: Final[dict[asyncio.AbstractEventLoop, asyncio.Task[None]]] = {}  # those under way
 
 
@@ -88,12 +86,10 @@ async def check_async_connections() -> None:
     await asyncio.sleep(0)  # the task queues its call
 
 
-async def keep_repairing_async_connections() -> None:
+async def repair_async_connections() -> None:
     """Close the async queries' broken connections, also if user code catches their errors."""
-    while True:
-        await asyncio.sleep(_REPAIR_INTERVAL_S)
-        if django_db():
-            await _repair(checks_idle=False)
+    if django_db():
+        await _repair(checks_idle=False)
 
 
 async def _repair(*, checks_idle: bool) -> None:

@@ -1,0 +1,1 @@
+"""The support for Django. Begin with `support`."""

@@ -1,0 +1,1 @@
+"""The support for Flask and its SQLAlchemy extensions. Begin with `support`."""
