@@ -11,6 +11,7 @@ from typing import Final, Self
 
 from bench.balance.methods import PASSES_MAX
 from bench.balance.placement import Placement, executor_name, executor_number
+from coordinator.core.balancing.trackers.modes import LEVEL
 from coordinator.core.model.policy import Policy
 from coordinator.core.planner import (
     Holdings,
@@ -25,7 +26,6 @@ from coordinator.core.planner import (
     find_shedding,
     plan_pass,
 )
-from coordinator.core.tracking.balancing.modes import LEVEL
 
 DEFAULT_BALANCER_POLICY: Final = Policy().balancer
 TIGHT_GAP: Final = 0.006

@@ -6,10 +6,10 @@ from typing import Final
 
 from bench.day.recording import Loads, Recording
 from bench.day.score import Score, demand_by_owner, judge, served_loads
+from coordinator.core.balancing.trackers.state import CapacityEstimate
 from coordinator.core.commands import Command, Outcome
 from coordinator.core.model.policy import BalancerPolicy, Policy
 from coordinator.core.model.reports import ProcessSignals
-from coordinator.core.tracking.balancing.state import CapacityEstimate
 from tests.core.controller_world import World
 
 CAPACITY: Final = 1.000001

@@ -10,9 +10,9 @@ from coordinator.core.commands import (
     Reason,
     Refused,
 )
-from coordinator.core.controller.ownership.membership import close_command, record_exit
-from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.model.types import CloseCause, Incarnation
+from coordinator.core.ownership.decisions.membership import close_command, record_exit
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.loop import LeaderLoop

@@ -26,7 +26,8 @@ from coordinator.core.commands import (
     UpdateExecutor,
 )
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.ownership.membership import arrival_floor, join_command
+from coordinator.core.ownership.decisions.membership import arrival_floor, join_command
+from coordinator.core.ownership.trackers.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.intake import (
@@ -35,7 +36,6 @@ from coordinator.core.tracking.intake import (
     record_heartbeat,
     validate_heartbeat,
 )
-from coordinator.core.tracking.ownership.claims import chunk_claims, rejected_claims, stray_keys
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.departures import Departures
 from coordinator.leader.loop import LeaderLoop

@@ -6,8 +6,8 @@ from collections.abc import Iterable, Sequence
 from typing import Final
 
 from coordinator.consensus import NotLeader
-from coordinator.core.controller.moves.idle_places import take_idle_shards
-from coordinator.core.tracking.moves.idle_offers import OFFER_S, SLOW_STOP_S, IdleOffer
+from coordinator.core.moves.decisions.idle_places import take_idle_shards
+from coordinator.core.moves.trackers.idle_offers import OFFER_S, SLOW_STOP_S, IdleOffer
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore

@@ -33,12 +33,12 @@ from coordinator.core.commands import (
     Refused,
 )
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.ownership.ignored_assignments import plan_ignored_assignments
 from coordinator.core.model.types import EPOCH_SHIFT_BITS
+from coordinator.core.ownership.decisions.ignored_assignments import plan_ignored_assignments
+from coordinator.core.ownership.trackers.cluster_restart import RestartGuard
+from coordinator.core.ownership.trackers.timers_across_elections import ClusterTimers
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.admission.executor_limit import Admission
-from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
-from coordinator.core.tracking.ownership.timers_across_elections import ClusterTimers
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.configured_namespaces import ConfiguredNamespaces
 from coordinator.leader.reach_log import ReachLog

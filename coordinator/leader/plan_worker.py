@@ -10,9 +10,9 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 from typing import Any, Final
 
-from coordinator.core.controller.balancing.decide import decide
-from coordinator.core.controller.balancing.passes import SLICE_WORK
-from coordinator.core.controller.balancing.planner_input import PlannerInput, build_planner_input
+from coordinator.core.balancing.decisions.decide import decide
+from coordinator.core.balancing.decisions.passes import SLICE_WORK
+from coordinator.core.balancing.decisions.planner_input import PlannerInput, build_planner_input
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.status import BalanceStatus, gather_balance_status
 from coordinator.core.state.namespace import NamespaceState

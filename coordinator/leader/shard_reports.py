@@ -4,7 +4,7 @@ import logging
 from collections.abc import Iterable
 
 from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops, Refused
-from coordinator.core.tracking.failures.last_errors import fenced_epoch
+from coordinator.core.failures.trackers.last_errors import fenced_epoch
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.shielded import run_shielded
 from coordinator.runtime.clock import Clock

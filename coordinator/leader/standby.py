@@ -4,7 +4,7 @@ import asyncio
 import logging
 from typing import Final
 
-from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
+from coordinator.core.ownership.trackers.cluster_restart import RestartGuard
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore

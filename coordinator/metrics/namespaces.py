@@ -5,17 +5,17 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from coordinator.core.controller.balancing.quiet import is_even_enough
-from coordinator.core.controller.failures.poison import count_suspected
-from coordinator.core.controller.moves.required_moves import REQUIRED_CAUSES
-from coordinator.core.controller.ownership.strays import find_strays
-from coordinator.core.controller.placement.fleet_summary import (
+from coordinator.core.balancing.decisions.quiet import is_even_enough
+from coordinator.core.failures.decisions.poison import count_suspected
+from coordinator.core.model.eligibility import Obstacle
+from coordinator.core.model.shard import Cause, ShardState
+from coordinator.core.moves.decisions.required_moves import REQUIRED_CAUSES
+from coordinator.core.ownership.decisions.strays import find_strays
+from coordinator.core.placement.fleet_summary import (
     Fleet,
     build_fleet,
     load_distribution,
 )
-from coordinator.core.model.eligibility import Obstacle
-from coordinator.core.model.shard import Cause, ShardState
 from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.conditions.health_checks import unhealthy_ages
 from coordinator.core.queries.conditions.model import Severity

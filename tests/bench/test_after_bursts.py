@@ -9,9 +9,9 @@ import pytest
 
 from bench.day.ours import DayFleet, make_policy
 from bench.day.recording import HOUR_S
+from coordinator.core.balancing.trackers.churn import Churn
 from coordinator.core.model.policy import BalancerPolicy
 from coordinator.core.model.pools import DEFAULT_POOL
-from coordinator.core.tracking.balancing.churn import Churn
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 

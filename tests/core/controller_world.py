@@ -17,8 +17,6 @@ from msgspec import UNSET
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.ownership.membership import close_command, join_command
-from coordinator.core.controller.placement.fleet_summary import Fleet, build_fleet
 from coordinator.core.model.policy import BalancerMode, Policy
 from coordinator.core.model.reports import RunningWork
 from coordinator.core.model.types import (
@@ -26,6 +24,9 @@ from coordinator.core.model.types import (
     HandoffStart,
     NamespaceKind,
 )
+from coordinator.core.ownership.decisions.membership import close_command, join_command
+from coordinator.core.ownership.trackers.claims import chunk_claims, rejected_claims
+from coordinator.core.placement.fleet_summary import Fleet, build_fleet
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.status import gather_balance_status
 from coordinator.core.state.assignments import Assignment
@@ -33,7 +34,6 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction
 from coordinator.core.tracking.intake import record_heartbeat, validate_heartbeat
-from coordinator.core.tracking.ownership.claims import chunk_claims, rejected_claims
 from coordinator.core.tracking.soft_state import SoftState
 from tests.core import command_builders as cmd
 from tests.core.builders import EPOCH_BASE, close_claim_window, state_without_namespaces

@@ -12,10 +12,10 @@ from coordinator.core.model.drained import BackoffMark
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.types import TargetKind
+from coordinator.core.ownership.trackers.timers_across_elections import window_timer
 from coordinator.core.queries.service import is_in_service
 from coordinator.core.tracking.heartbeat import RequiredAction
 from coordinator.core.tracking.intake import validate_heartbeat
-from coordinator.core.tracking.ownership.timers_across_elections import window_timer
 from tests.core import command_builders as cmd
 from tests.core.builders import (
     apply_and_get_events,

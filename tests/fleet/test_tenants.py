@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from coordinator.core.controller.balancing import passes
+from coordinator.core.balancing.decisions import passes
 from coordinator.core.planner import plan_incrementally
 from tests.fleet.tenants import NAMESPACE, tenant_fleet
 

@@ -5,9 +5,9 @@ from contextlib import asynccontextmanager
 
 import pytest
 
+from coordinator.core.ownership.trackers.cluster_restart import RestartGuard
 from coordinator.core.tracking import intake
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
 from coordinator.core.tracking.reports import ExecutorReports
 from coordinator.leader.heartbeats import OVERLOADED_S, Heartbeats
 from shard_coordinator.testing import LocalCluster

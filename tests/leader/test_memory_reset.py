@@ -8,7 +8,7 @@ shard outgrow its executor, and otherwise, as after an election, after `RESET_IN
 
 import pytest
 
-from coordinator.core.controller.placement.pools_and_ceilings import RESET_INTERVAL_S
+from coordinator.core.placement.pools_and_ceilings import RESET_INTERVAL_S
 from shard_coordinator.testing import LocalCluster
 
 

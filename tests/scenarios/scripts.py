@@ -20,13 +20,13 @@ An executor `waits for` its previous incarnation until that one can no longer ac
 """
 
 from coordinator.core import commands
-from coordinator.core.controller.ownership.mass_failure import proceed_command
 from coordinator.core.model.events import Event
 from coordinator.core.model.policy import BalancerMode, HandoffPolicy, Policy
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import (
     NamespaceKind,
 )
+from coordinator.core.ownership.decisions.mass_failure import proceed_command
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state_machine import ClusterState
 from tests.core.builders import namespace_of, state_with

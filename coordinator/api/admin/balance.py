@@ -28,8 +28,8 @@ from coordinator.api.schemas.balance import (
     HoldView,
     PauseRequest,
 )
+from coordinator.core import messages
 from coordinator.core.commands import PauseBalancer, ResumeBalancer
-from coordinator.core.controller import messages
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.conditions.balancing import why_no_rebalance

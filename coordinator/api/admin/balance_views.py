@@ -16,8 +16,10 @@ from coordinator.api.schemas.plans import (
     RealisedView,
     RejectedMove,
 )
-from coordinator.core.controller import messages
-from coordinator.core.controller.placement.fleet_summary import build_fleet
+from coordinator.core import messages
+from coordinator.core.balancing.trackers.decisions import Decision, PassEntry, PlanInputs
+from coordinator.core.balancing.trackers.state import BalancePass
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.planner import (
     FleetStats,
     Move,
@@ -32,8 +34,6 @@ from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.holds import list_holds, remedy
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancing.decisions import Decision, PassEntry, PlanInputs
-from coordinator.core.tracking.balancing.state import BalancePass
 from coordinator.core.tracking.soft_state import SoftState
 
 LISTED_MAX: Final = 100  # Responses truncate lists of moves and shards to this length.

@@ -36,14 +36,14 @@ from coordinator.api.schemas.charts import (
     SeriesPoint,
     SeriesResponse,
 )
-from coordinator.core.controller import messages
-from coordinator.core.controller.balancing.decide import decide, read_facts
-from coordinator.core.controller.balancing.least_gap import least_gaps
-from coordinator.core.controller.balancing.planner_input import PlannerInput, with_tried_shards
-from coordinator.core.controller.balancing.sampling import BOUND_MAX
-from coordinator.core.controller.placement.backoffs import backed_off
+from coordinator.core import messages
+from coordinator.core.balancing.decisions.decide import decide, read_facts
+from coordinator.core.balancing.decisions.least_gap import least_gaps
+from coordinator.core.balancing.decisions.planner_input import PlannerInput, with_tried_shards
+from coordinator.core.balancing.decisions.sampling import BOUND_MAX
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.shard import Shard
+from coordinator.core.placement.backoffs import backed_off
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.failures import error_text, group_by_error

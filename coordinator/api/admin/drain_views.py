@@ -9,7 +9,7 @@ from coordinator.api.admin.awaited_work import oldest, work_of_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.schemas.executors import BlockedShard, DrainState, DrainView
-from coordinator.core.controller.drains.pace import failing_in_flight
+from coordinator.core.drains.decisions.pace import failing_in_flight
 from coordinator.core.model.actions import Drain
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.blocked_shards import BlockedShards

@@ -17,8 +17,8 @@ from coordinator.core.commands import (
     Refused,
     ReissueEpochs,
 )
-from coordinator.core.controller.moves.deadlines import CLAIMS_MAX
 from coordinator.core.model.types import Claim
+from coordinator.core.moves.decisions.deadlines import CLAIMS_MAX
 from coordinator.core.state.claims import clock_epoch
 
 routes: Final = RouteTable()

@@ -34,7 +34,7 @@ from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import boolean, optional_instant_ms
 from coordinator.api.schemas.events import EventsResponse, EventView, UndoRequest
 from coordinator.core.commands import Applied, UndoAction
-from coordinator.core.controller.messages import COORDINATOR
+from coordinator.core.messages import COORDINATOR
 from coordinator.core.model.events import Event, EventKind, position_at, revision_of
 from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.failures import shown_note

@@ -10,9 +10,9 @@ from coordinator.api.admin.host_views import read_host
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import ApiError
 from coordinator.api.schemas.hosts import HostSummary
-from coordinator.core.controller.drains.counted_failures import age_s
+from coordinator.core.drains.decisions.counted_failures import age_s
+from coordinator.core.failures.trackers.tasks import FAILING_MIN_S
 from coordinator.core.queries.drains import DrainResult
-from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 from shard_coordinator._support.action_warnings import backed_off_executors
 from shard_coordinator._support.drain_waits import SETTLE_S, wait_result
 

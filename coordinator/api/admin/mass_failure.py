@@ -13,7 +13,7 @@ from coordinator.api.http.problems import refused
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.namespaces import AlarmView, MassFailureView
 from coordinator.core.commands import Refused
-from coordinator.core.controller.ownership.mass_failure import proceed_command
+from coordinator.core.ownership.decisions.mass_failure import proceed_command
 from coordinator.core.state.namespace import NamespaceState
 
 routes: Final = RouteTable()

@@ -34,14 +34,16 @@ from coordinator.api.schemas.plans import (
     ZoneLossView,
 )
 from coordinator.config.policy import PolicyFields, contradictions, merged
-from coordinator.core.controller.balancing.capacity import simulation_options, update_capacity
-from coordinator.core.controller.balancing.decide import decide, read_facts
-from coordinator.core.controller.balancing.focus import find_focus
-from coordinator.core.controller.balancing.least_gap import least_gaps
-from coordinator.core.controller.balancing.options import inputs_for, options_for
-from coordinator.core.controller.balancing.quiet import find_not_quiet
-from coordinator.core.controller.placement.fleet_summary import build_fleet, is_by_count
+from coordinator.core.balancing.decisions.capacity import simulation_options, update_capacity
+from coordinator.core.balancing.decisions.decide import decide, read_facts
+from coordinator.core.balancing.decisions.focus import find_focus
+from coordinator.core.balancing.decisions.least_gap import least_gaps
+from coordinator.core.balancing.decisions.options import inputs_for, options_for
+from coordinator.core.balancing.decisions.quiet import find_not_quiet
+from coordinator.core.balancing.trackers.decisions import replay_plan
+from coordinator.core.balancing.trackers.modes import LEVEL, TUNE, Mode
 from coordinator.core.model.policy import BalanceBy
+from coordinator.core.placement.fleet_summary import build_fleet, is_by_count
 from coordinator.core.planner import (
     MoveBudget,
     Plan,
@@ -65,8 +67,6 @@ from coordinator.core.planner.whatif import (
 )
 from coordinator.core.queries.pools import executors_needed
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancing.decisions import replay_plan
-from coordinator.core.tracking.balancing.modes import LEVEL, TUNE, Mode
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.in_flight import has_balancing_moves
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively

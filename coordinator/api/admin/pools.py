@@ -10,7 +10,7 @@ from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LeaderForwarding
 from coordinator.api.schemas.pools import PoolsResponse, PoolView
-from coordinator.core.controller.placement.fleet_summary import build_fleet
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.queries.pools import pool_statuses
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait

@@ -9,8 +9,8 @@ from coordinator.api.admin.leader_state import leader_view, run_simulation
 from coordinator.api.admin.submit import PredictedEffect
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.schemas.actions import HeadroomView
-from coordinator.core.controller.placement.fleet_summary import build_fleet
 from coordinator.core.model.actions import Target
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.planner import Scenario
 from coordinator.core.planner.whatif import without_executors, without_temporary_holds
 from coordinator.core.queries.headroom import headroom_without

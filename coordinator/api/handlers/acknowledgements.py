@@ -17,12 +17,12 @@ from coordinator.api.schemas.data_plane import (
     CursorResponse,
 )
 from coordinator.core.commands import Acknowledge, EndShards, FailedStop, RecordFailedStops, Refused
+from coordinator.core.failures.trackers.unasked import is_first_assignment
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.types import (
     Claim,
 )
 from coordinator.core.rules.retirement import is_kept
-from coordinator.core.tracking.failures.unasked import is_first_assignment
 
 ACKS_PER_ENTRY: Final = 1_000
 """The most claims of each kind in one log entry. A request has room for 40,000."""

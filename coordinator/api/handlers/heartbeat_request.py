@@ -11,6 +11,7 @@ from coordinator.api.dispatch.context import BaseContext
 from coordinator.api.handlers.executor_access import check_token_hosts
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import check_keys, executor_id
+from coordinator.core.failures.trackers.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.model.reports import (
     HealthReport,
     HeartbeatRequest,
@@ -21,7 +22,6 @@ from coordinator.core.model.types import (
     ExecutorProfile,
     ExecutorStatus,
 )
-from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.tracking.heartbeat import ERROR_CAUSES, Heartbeat
 
 WORK_CHARS_MAX: Final = 128

@@ -8,11 +8,11 @@ from msgspec.structs import replace
 
 from coordinator.api.dispatch.context import AppContext
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
-from coordinator.core.controller.failures.readiness import backoff_cause, count_regressions
-from coordinator.core.controller.moves.idle_places import needs_room
-from coordinator.core.controller.ownership.key_lists import listed_elsewhere
+from coordinator.core.failures.decisions.readiness import backoff_cause, count_regressions
 from coordinator.core.model.formats import CLEAN_STOPS_FORMAT
 from coordinator.core.model.types import ExecutorStatus, NamespaceKind
+from coordinator.core.moves.decisions.idle_places import needs_room
+from coordinator.core.ownership.decisions.key_lists import listed_elsewhere
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.leader.heartbeats import HeartbeatResult

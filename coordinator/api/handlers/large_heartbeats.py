@@ -14,7 +14,7 @@ from coordinator.api.http.problems import ApiError
 from coordinator.api.http.query import check_keys
 from coordinator.api.http.sliced_decoding import decode_in_slices
 from coordinator.core.model.reports import HeartbeatRequest
-from coordinator.core.tracking.ownership.strays import STRAYS_MAX
+from coordinator.core.ownership.trackers.strays import STRAYS_MAX
 
 _CHECKED: Final = frozenset({"shards", "last_held"})
 _BY_SHARD: Final = _CHECKED | {

@@ -6,8 +6,8 @@ from dataclasses import dataclass, field
 from heapq import nsmallest
 from typing import Final, Literal
 
-from coordinator.core.controller.drains.backoff_marks import known_backoffs
-from coordinator.core.controller.drains.counted_failures import (
+from coordinator.core.drains.decisions.backoff_marks import known_backoffs
+from coordinator.core.drains.decisions.counted_failures import (
     age_s,
     are_many,
     failures_of,
@@ -15,15 +15,15 @@ from coordinator.core.controller.drains.counted_failures import (
     severity_against,
     with_marked,
 )
-from coordinator.core.controller.drains.pace import awaits_reports
-from coordinator.core.controller.failures.cut_offs import known_cut_offs
+from coordinator.core.drains.decisions.pace import awaits_reports
+from coordinator.core.drains.trackers.drained_shards import RECENT_MOVE_S
+from coordinator.core.failures.decisions.cut_offs import known_cut_offs
 from coordinator.core.model.actions import Drain
 from coordinator.core.model.drained import REPEATED, TASK, DrainedShard
 from coordinator.core.model.shard import Shard
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.logged_losses import LoggedLosses
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.moves.drained_shards import RECENT_MOVE_S
 from coordinator.core.tracking.soft_state import SoftState
 
 Result = Literal["pending", "lost", "failing", "unknown", "starting", "restored", "ok"]

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
+from coordinator.core.failures.trackers.last_errors import ERRORS_MAX, ShardError
 from coordinator.core.model.shard import Shard, StrikeKind
-from coordinator.core.tracking.failures.last_errors import ERRORS_MAX, ShardError
 from coordinator.core.tracking.soft_state import SoftState
 
 FEW_SHARDS: Final = 3

@@ -9,8 +9,8 @@ from dataclasses import dataclass, replace
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.placement.fleet_summary import Fleet, build_fleet
 from coordinator.core.model.eligibility import Eligible
+from coordinator.core.placement.fleet_summary import Fleet, build_fleet
 from coordinator.core.planner import by_pool
 from coordinator.core.queries.plurals import counted
 from coordinator.core.state.namespace import NamespaceState

@@ -4,7 +4,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Final
 
-from coordinator.core.controller.placement.fleet_summary import Fleet
+from coordinator.core.placement.fleet_summary import Fleet
 from coordinator.core.queries.commands import fill_commands
 from coordinator.core.queries.conditions.model import Observation, Severity
 from coordinator.core.queries.conditions.table import CONDITIONS

@@ -6,10 +6,11 @@ from dataclasses import dataclass
 from math import fsum
 from typing import Final
 
-from coordinator.core.controller.placement.fleet_summary import Fleet
 from coordinator.core.model.eligibility import Obstacle, Room
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.pools import DEFAULT_POOL, PoolMap
+from coordinator.core.moves.trackers.pool_indexes import UnassignedShards
+from coordinator.core.placement.fleet_summary import Fleet
 from coordinator.core.planner import PlanExecutor, by_pool
 from coordinator.core.planner.capacity import executors_for_capacity
 from coordinator.core.planner.relief import TARGET_MAX
@@ -17,7 +18,6 @@ from coordinator.core.planner.whatif import executors_for_ceilings, typical_ceil
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import accepting, live_limits
 from coordinator.core.tracking.loads.tracker import RecentLoad
-from coordinator.core.tracking.moves.pool_indexes import UnassignedShards
 from coordinator.core.tracking.soft_state import SoftState
 
 _POOLS_NAMED_MAX: Final = 10

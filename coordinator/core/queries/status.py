@@ -5,16 +5,17 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
-from coordinator.core.controller.balancing.decide import decide, read_facts
-from coordinator.core.controller.balancing.planner_input import (
+from coordinator.core.balancing.decisions.decide import decide, read_facts
+from coordinator.core.balancing.decisions.planner_input import (
     build_planner_input,
     with_tried_shards,
 )
-from coordinator.core.controller.placement.backoffs import backed_off
-from coordinator.core.controller.placement.fleet_summary import build_fleet, load_distribution
-from coordinator.core.controller.placement.owned_loads import owned_loads
-from coordinator.core.health.exclusions import Fault
+from coordinator.core.balancing.trackers.state import BalancePass, Facts
+from coordinator.core.failures.health.exclusions import Fault
 from coordinator.core.model.reports import ProcessSignals
+from coordinator.core.placement.backoffs import backed_off
+from coordinator.core.placement.fleet_summary import build_fleet, load_distribution
+from coordinator.core.placement.owned_loads import owned_loads
 from coordinator.core.planner import (
     FleetStats,
     HashBaseline,
@@ -25,7 +26,6 @@ from coordinator.core.planner import (
 )
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancing.state import BalancePass, Facts
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 

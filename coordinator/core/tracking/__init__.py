@@ -1,1 +1,1 @@
-"""State that only the leader keeps, rebuilt in each term."""
+"""The leader's soft state, rebuilt in each term, and the trackers that all subjects share."""

@@ -9,8 +9,8 @@ Both compare loads with a capacity only if it is *known*, which means that it is
 
 from typing import Final
 
+from coordinator.core.balancing.trackers.overload import FULL_RATIO, Usage
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.balancing.overload import FULL_RATIO, Usage
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.soft_state import SoftState
 

@@ -6,10 +6,10 @@ from coordinator.core.commands import Reason, Refused
 from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.drained import JOB, TASK
 from coordinator.core.model.types import CloseCause
+from coordinator.core.ownership.trackers.claims import epoch_error, is_claim
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import record_utilisation
 from coordinator.core.tracking.heartbeat import Heartbeat, RequiredAction, Verdict
-from coordinator.core.tracking.ownership.claims import epoch_error, is_claim
 from coordinator.core.tracking.soft_state import SoftState
 
 LISTED_PER_S_MAX: Final = 100_000

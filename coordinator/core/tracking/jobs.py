@@ -4,6 +4,7 @@ from collections.abc import Iterable, Mapping
 from typing import Final
 
 from coordinator.core.commands import Reason, Refused
+from coordinator.core.failures.trackers.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.model.jobs import (
     JobRecord,
     JobRecords,
@@ -14,7 +15,6 @@ from coordinator.core.model.jobs import (
 from coordinator.core.model.reports import JobReport
 from coordinator.core.model.shard import Fate
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.last_errors import ERROR_CHARS_MAX, one_line
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.job_runs import RunRequests
 

@@ -4,16 +4,16 @@ import math
 from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
+from coordinator.core.failures.trackers.tasks import TaskFailureTracker
 from coordinator.core.model.reports import HeldShard
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.ownership.trackers.strays import StrayTracker
 from coordinator.core.planner.model import UnusedShards
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.tasks import TaskFailureTracker
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.loads.totals import ExecutorTotals
 from coordinator.core.tracking.loads.tracker import LoadTracker
-from coordinator.core.tracking.ownership.strays import StrayTracker
 
 REPORT_INTERVALS: Final = 5
 """An executor at rest lists its shards and loads once in this many heartbeat intervals."""

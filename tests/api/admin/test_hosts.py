@@ -35,7 +35,7 @@ async def site():
 
 
 async def test_only_an_empty_host_whose_shards_run_gets_200(site, monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.moves.drained_shards.REGULAR_GAP_RATIO", 0.0)
+    monkeypatch.setattr("coordinator.core.drains.trackers.drained_shards.REGULAR_GAP_RATIO", 0.0)
     api = site.api
     assert (await api.get("/v1/hosts/h1")).body["state"] == "active"
     assert (await api.get("/v1/hosts/h1?wait=0s")).status == 409

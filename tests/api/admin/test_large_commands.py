@@ -12,7 +12,7 @@ written, so a value of 2 is the evidence that a command was batched or compresse
 
 import pytest
 
-from coordinator.core.controller.ownership import membership
+from coordinator.core.ownership.decisions import membership
 from coordinator.store import store
 from tests.api.admin.upgrading_cluster import UpgradingCluster
 from tests.api.client import api_client

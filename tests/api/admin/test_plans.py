@@ -76,7 +76,7 @@ async def test_a_stricter_preset_lowers_the_stop_gap_and_plans_no_greater_spread
 async def test_previews_use_the_widened_gap_unless_they_set_gaps_or_change_the_fleet(
     api: ApiClient, node: Node, monkeypatch
 ):
-    monkeypatch.setattr("coordinator.core.tracking.balancing.urgency.CHANGE_WINDOW_S", -1.0)
+    monkeypatch.setattr("coordinator.core.balancing.trackers.urgency.CHANGE_WINDOW_S", -1.0)
     ns_path = await create_uneven_namespace(api, start_gap=2.0)
     _, soft = node.leader.view(namespace_name(ns_path))
     soft.balancer.churn.add("default", 1.0, SystemClock().monotonic())

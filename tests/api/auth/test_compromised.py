@@ -19,7 +19,7 @@ from coordinator.api.app import APP_CONTEXT
 from coordinator.api.dispatch.route import Route
 from coordinator.api.routes import ROUTES
 from coordinator.core.model.types import EPOCH_MAX
-from coordinator.core.tracking.ownership.strays import STRAYS_MAX
+from coordinator.core.ownership.trackers.strays import STRAYS_MAX
 from coordinator.node import Node
 from tests.api.client import ApiClient, api_client
 from tests.api.nodes import cluster_settings, running_nodes

@@ -6,7 +6,7 @@ import threading
 
 import pytest
 
-from coordinator.core.tracking.failures import evidence
+from coordinator.core.failures.trackers import evidence
 from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.executor import deadlines
 from shard_coordinator.executor.session import health_check

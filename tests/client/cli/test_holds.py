@@ -71,7 +71,7 @@ async def test_the_status_after_bursts_names_the_gap_and_nothing_skipped(
         return "a move to 60%" in text and "usual after a relief" in text and "skipped" not in text
 
     await operator.change_policy(namespace, {"balancer": {"mode": "on", "interval_s": 0.1}})
-    with patch("coordinator.core.tracking.balancing.urgency.CHANGE_WINDOW_S", 0.0):
+    with patch("coordinator.core.balancing.trackers.urgency.CHANGE_WINDOW_S", 0.0):
         async with new_executor("e1", capacity=100.0, loads=lambda: {"a": 1.0}):
             await operator.declare_shards(namespace, ["a"])
             await until(is_explained, within_s=40)

@@ -9,7 +9,7 @@ command changed nothing.
 
 import pytest
 
-from coordinator.core.controller.moves import required_moves
+from coordinator.core.moves.decisions import required_moves
 from shard_coordinator.admin.transfer import operations
 from tests.client import cli_run
 from tests.client.sessions.cluster import SessionCluster

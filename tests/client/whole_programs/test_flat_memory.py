@@ -28,8 +28,8 @@ SMALL_HISTORY_LIMITS = {
     "coordinator.core.state.namespace.CLOSED_MAX": 16,
     "coordinator.core.state.namespace.DEPARTED_MAX": 16,
     "coordinator.core.tracking.admission.executor_limit.MEMORY_S": 5,
-    "coordinator.core.tracking.failures.crashes.CRASHES_MAX": 4,
-    "coordinator.core.tracking.failures.successions.CRASHED_MAX": 4,
+    "coordinator.core.failures.trackers.crashes.CRASHES_MAX": 4,
+    "coordinator.core.failures.trackers.successions.CRASHED_MAX": 4,
     "shard_coordinator.executor.shards.local_shard.RELEASED_MAX": 4,
     "shard_coordinator.routing.table.DEPARTED_MAX": 2,
 }

@@ -10,7 +10,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.balancing.decisions.planner_input import build_planner_input
 from coordinator.core.controller.controller import IDLE_S, Controller
 from coordinator.core.model.eligibility import Eligible
 from coordinator.core.model.policy import Policy
@@ -121,7 +121,7 @@ def test_no_change_is_missed_while_namespaces_come_and_go(seed):
 
 @pytest.mark.parametrize("seed", range(10))
 def test_a_drain_finds_the_few_shards_that_can_move_among_many_that_cannot(seed, monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.moves.move_search.EXAMINED_MAX", 8)
+    monkeypatch.setattr("coordinator.core.moves.trackers.move_search.EXAMINED_MAX", 8)
     state = state_with(executors=3, shards=90)
     namespace = namespace_of(state)
     rng = random.Random(seed)
@@ -145,7 +145,7 @@ def test_a_drain_finds_the_few_shards_that_can_move_among_many_that_cannot(seed,
 
 
 def test_a_large_leaving_executor_hands_over_its_stopped_shards_first(monkeypatch):
-    monkeypatch.setattr("coordinator.core.tracking.moves.move_search.EXAMINED_MAX", 4)
+    monkeypatch.setattr("coordinator.core.moves.trackers.move_search.EXAMINED_MAX", 4)
     state = state_with(executors=2, shards=60, policy=Policy(drain_in_flight=3))
     apply_ok(state, cmd.announce_leaving("e1"))
     controller, namespace = Controller(state, NOW), namespace_of(state)
@@ -159,7 +159,7 @@ def test_a_large_leaving_executor_hands_over_its_stopped_shards_first(monkeypatc
 
 
 def test_a_placement_that_needs_too_many_tries_continues_in_later_steps(monkeypatch):
-    monkeypatch.setattr("coordinator.core.controller.placement.executor_choice.TRIES_MAX", 20)
+    monkeypatch.setattr("coordinator.core.placement.executor_choice.TRIES_MAX", 20)
     state = state_with(executors=0, shards=100, policy=Policy(initial_hold_s=0))
     for number in range(1, 5):
         apply_ok(state, cmd.join(f"e{number}", capacity=float(number)))
@@ -175,7 +175,7 @@ def test_no_shard_is_retried_before_its_failure_is_recorded(monkeypatch):
     for module in ("health.retries", "controller.failures.retries_elsewhere"):
         monkeypatch.setattr(f"coordinator.core.{module}.SLICE_SHARDS", 3)
     monkeypatch.setattr(
-        "coordinator.core.controller.failures.failed_starts_and_tasks.REVIEWED_MAX", 3
+        "coordinator.core.failures.decisions.failed_starts_and_tasks.REVIEWED_MAX", 3
     )
     state = state_with(executors=2, shards=40, policy=Policy(initial_hold_s=0))
     controller, namespace = Controller(state, NOW), namespace_of(state)

@@ -16,10 +16,10 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.commands import Refused
-from coordinator.core.controller.ownership.mass_failure import proceed_command
-from coordinator.core.health.retries import PROOF_S
+from coordinator.core.failures.health.retries import PROOF_S
 from coordinator.core.model.policy import HandoffPolicy, Policy
 from coordinator.core.model.types import CloseCause, ExecutorStatus, NamespaceKind, TargetKind
+from coordinator.core.ownership.decisions.mass_failure import proceed_command
 from tests.core import command_builders as cmd
 from tests.core.controller_world import LEASE_EXPIRY_S, SimExecutor, World, fast_balancing_policy
 

@@ -6,15 +6,15 @@ of e1 are e1-1, e1-2 and so on.
 
 from coordinator.core import commands
 from coordinator.core.controller.controller import Controller
-from coordinator.core.controller.moves.deadlines import CLAIMS_MAX
-from coordinator.core.controller.placement.executor_choice import (
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.shard import Cause
+from coordinator.core.model.types import HandoffStart, Placement
+from coordinator.core.moves.decisions.deadlines import CLAIMS_MAX
+from coordinator.core.placement.executor_choice import (
     COMMAND_BYTES_MAX,
     PLANNED_MAX,
     first_chunk,
 )
-from coordinator.core.model.policy import Policy
-from coordinator.core.model.shard import Cause
-from coordinator.core.model.types import HandoffStart, Placement
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (

@@ -14,7 +14,8 @@ from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, balancer_policy
 from tests.core.command_builders import NS
 from tests.core.controller.deploys import shut_down_gracefully
-from tests.core.controller.failures.cut_off_worlds import (
+from tests.core.controller_world import NO_BALANCING, TICK_S, World
+from tests.core.failures.decisions.cut_off_worlds import (
     A,
     B,
     C,
@@ -22,9 +23,8 @@ from tests.core.controller.failures.cut_off_worlds import (
     web_world,
     world_with_c_cut_off,
 )
-from tests.core.controller.failures.task_worlds import TaskWorld
-from tests.core.controller.ownership.worlds import world_in_mass_failure
-from tests.core.controller_world import NO_BALANCING, TICK_S, World
+from tests.core.failures.decisions.task_worlds import TaskWorld
+from tests.core.ownership.decisions.worlds import world_in_mass_failure
 
 RARE_PASSES = replace(NO_BALANCING, balancer=replace(NO_BALANCING.balancer, interval_s=60.0))
 """Each pass is a turn, and would hide a deadline that has none."""

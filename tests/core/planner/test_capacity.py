@@ -1,6 +1,6 @@
 """Limits of the search for a fleet size.
 
-tests/core/controller/balancing/test_capacity.py tests its truth.
+tests/core/balancing/decisions/test_capacity.py tests its truth.
 """
 
 from dataclasses import replace

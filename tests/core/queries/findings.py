@@ -3,7 +3,7 @@
 import re
 import shlex
 
-from coordinator.core.controller.failures.readiness import count_regressions
+from coordinator.core.failures.decisions.readiness import count_regressions
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.holds import remedy
 from coordinator.core.tracking.intake import record_heartbeat

@@ -5,10 +5,10 @@ import pytest
 
 from coordinator.api.admin.host_waits import final_result
 from coordinator.core import commands
-from coordinator.core.controller.drains.counted_failures import failures_of
-from coordinator.core.controller.drains.pace import failing_in_flight
-from coordinator.core.health.exclusions import Fault
-from coordinator.core.health.retries import FailedShard, FailedStarts
+from coordinator.core.drains.decisions.counted_failures import failures_of
+from coordinator.core.drains.decisions.pace import failing_in_flight
+from coordinator.core.failures.health.exclusions import Fault
+from coordinator.core.failures.health.retries import FailedShard, FailedStarts
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.reports import HealthReport, JobFailure, JobReport, TaskFailures
 from coordinator.core.model.types import TargetKind
@@ -16,12 +16,6 @@ from coordinator.core.planner import run_to_completion
 from coordinator.store import added_fields
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
-from tests.core.controller.failures.cut_off_worlds import (
-    block,
-    set_failing,
-    set_working,
-    stored_world,
-)
 from tests.core.drains import (
     begin_drain,
     break_shards,
@@ -29,6 +23,12 @@ from tests.core.drains import (
     read_results,
     repair,
     result_of,
+)
+from tests.core.failures.decisions.cut_off_worlds import (
+    block,
+    set_failing,
+    set_working,
+    stored_world,
 )
 
 FAILED_ONCE = JobFailure(for_s=1.0, last_s=1.0)

@@ -6,7 +6,7 @@ import pytest
 
 from coordinator.api.admin.host_waits import final_result
 from coordinator.core import commands
-from coordinator.core.controller.drains.pace import failing_in_flight
+from coordinator.core.drains.decisions.pace import failing_in_flight
 from coordinator.core.model.events import StopFailure
 from coordinator.core.model.reports import TrafficReport
 from coordinator.core.model.types import CloseCause, NamespaceKind, TargetKind
@@ -223,7 +223,7 @@ def test_a_drain_from_before_format_6_has_no_result(world):
 
 def test_a_claim_window_without_executors_delays_a_result_only_for_a_lease(monkeypatch):
     monkeypatch.setattr(
-        "coordinator.core.controller.ownership.claim_window.was_restored", lambda _: True
+        "coordinator.core.ownership.decisions.claim_window.was_restored", lambda _: True
     )
     world = TimedWorld(executors=0, is_recovering=True)
     world.apply_command(cmd.drain_with_result("h1", TargetKind.HOST))

@@ -8,7 +8,7 @@ record's `cause` is the reason for its last move, and `previous` is its former o
 
 from dataclasses import replace
 
-from coordinator.core.controller import messages
+from coordinator.core import messages
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.policy import InitialPlacement, Policy
 from coordinator.core.model.shard import Cause, ShardState

@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core.controller import messages
+from coordinator.core import messages
 from coordinator.core.model.policy import BalanceBy, Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import NamespaceKind

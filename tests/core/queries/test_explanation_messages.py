@@ -2,7 +2,7 @@
 
 from dataclasses import replace
 
-from coordinator.core.controller import messages
+from coordinator.core import messages
 from coordinator.core.model.shard import Cause
 from coordinator.core.planner import BlockedReason, Move, MoveReason, RejectionRule, StopReason
 

@@ -20,19 +20,18 @@ from dataclasses import replace
 
 import pytest
 
-from coordinator.core import commands
-from coordinator.core.controller import messages
-from coordinator.core.controller.balancing.passes import plan_balance
-from coordinator.core.controller.balancing.quiet import is_even_enough
-from coordinator.core.health.retries import MEMORY_S
+from coordinator.core import commands, messages
+from coordinator.core.balancing.decisions.passes import plan_balance
+from coordinator.core.balancing.decisions.quiet import is_even_enough
+from coordinator.core.balancing.trackers.urgency import CHANGE_WINDOW_S
+from coordinator.core.failures.health.retries import MEMORY_S
+from coordinator.core.failures.trackers.last_errors import fenced_epoch
 from coordinator.core.model.policy import BalanceBy, BalancerMode, LeaseLoss, Policy
 from coordinator.core.model.reports import JobReport, ProcessSignals
 from coordinator.core.planner.model import BlockedExecutor, BlockedReason
 from coordinator.core.queries.conditions.assignment import REFUSED_JOIN_S
 from coordinator.core.queries.holds import remedy
-from coordinator.core.tracking.balancing.urgency import CHANGE_WINDOW_S
 from coordinator.core.tracking.capacity import is_saturated
-from coordinator.core.tracking.failures.last_errors import fenced_epoch
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy

@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from coordinator.core.health.retries import FailedShard
+from coordinator.core.failures.health.retries import FailedShard
 from coordinator.core.model.types import CloseCause
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries import drains

@@ -5,9 +5,9 @@ import pytest
 from coordinator.core.queries.holds import remedy
 from coordinator.core.state.room import current_room, describe_obstacle, describe_wait
 from shard_coordinator.cli.output import _format_memory
-from tests.core.controller.failures.task_worlds import TaskWorld
-from tests.core.controller.placement.pools_and_ceilings import hold_messages, world_with_executors
 from tests.core.controller_world import NO_BALANCING, World
+from tests.core.failures.decisions.task_worlds import TaskWorld
+from tests.core.placement.pools_and_ceilings import hold_messages, world_with_executors
 
 
 @pytest.mark.parametrize("reason", ["executors_lost", "crashes", "crashes_in_service"])

@@ -9,13 +9,13 @@ from coordinator.core.model.types import NamespaceKind
 from coordinator.core.queries.conditions import blame
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
-from tests.core.controller.failures.poison_worlds import (
+from tests.core.controller_world import World, fast_balancing_policy
+from tests.core.failures.decisions.poison_worlds import (
     has_parked_shard,
     make_poisonous,
     supervised_world,
 )
-from tests.core.controller.failures.task_worlds import ERROR, TaskWorld
-from tests.core.controller_world import World, fast_balancing_policy
+from tests.core.failures.decisions.task_worlds import ERROR, TaskWorld
 from tests.core.queries.world_queries import current_holds
 from tests.core.transfer_commands import COMMON_FIELDS, import_command
 

@@ -1,6 +1,6 @@
 """Shards that are retried on a backed-off executor page until they work."""
 
-from tests.core.controller.failures.task_worlds import ListedTaskWorld
+from tests.core.failures.decisions.task_worlds import ListedTaskWorld
 
 
 def test_a_retry_that_waits_for_a_timeout_does_not_interrupt_the_page():

@@ -10,7 +10,7 @@ from collections.abc import Callable
 
 import pytest
 
-from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.balancing.decisions.planner_input import build_planner_input
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.status import all_executor_stats, executor_stats, shard_stats

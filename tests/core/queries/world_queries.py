@@ -4,7 +4,7 @@ A `World` is a real controller with simulated executors. These functions pass it
 to each query, so that the tests of explanations and holds need not.
 """
 
-from coordinator.core.controller.placement.fleet_summary import build_fleet
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.queries.conditions.balancing import why_no_rebalance
 from coordinator.core.queries.explain import Explanation, explain
 from coordinator.core.queries.holds import NamespaceHold, list_holds

@@ -11,10 +11,10 @@ DRAIN_FINISHED event is the number of shards moved.
 from dataclasses import replace
 
 from coordinator.core import commands
-from coordinator.core.controller.moves.deadlines import plan_action_expiry
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import TargetKind
+from coordinator.core.moves.decisions.deadlines import plan_action_expiry
 from coordinator.core.rules.expiry import EXPIRED_MAX
 from coordinator.core.state_machine import ClusterState
 from tests.core import command_builders as cmd

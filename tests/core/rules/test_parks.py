@@ -6,11 +6,11 @@ import pytest
 
 from coordinator.core import commands
 from coordinator.core.commands import Reason
-from coordinator.core.controller.moves.deadlines import plan_action_expiry
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Fate, ShardState
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.moves.decisions.deadlines import plan_action_expiry
 from coordinator.core.state.routing import changes_after
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot
 from tests.core import command_builders as cmd

@@ -8,7 +8,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from coordinator.core.controller.balancing.planner_input import build_planner_input
+from coordinator.core.balancing.decisions.planner_input import build_planner_input
 from coordinator.core.planner import run_to_completion
 from coordinator.core.tracking.intake import can_list_wait, record_heartbeat
 from tests.core.builders import namespace_of, state_with

@@ -18,10 +18,10 @@ import random
 
 import pytest
 
-from coordinator.core.controller.balancing.decide import decide
+from coordinator.core.balancing.decisions.decide import decide
+from coordinator.core.balancing.trackers.state import Facts
 from coordinator.core.model.reports import ProcessSignals
 from coordinator.core.model.types import NamespaceKind
-from coordinator.core.tracking.balancing.state import Facts
 from coordinator.core.tracking.intake import record_heartbeat
 from tests.core import command_builders as cmd
 from tests.core.builders import (

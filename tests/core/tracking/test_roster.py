@@ -10,9 +10,9 @@ of e1 are e1-1, e1-2 and so on.
 
 import pytest
 
-from coordinator.core.controller.balancing.planner_input import build_planner_input
-from coordinator.core.controller.placement.fleet_summary import build_fleet
+from coordinator.core.balancing.decisions.planner_input import build_planner_input
 from coordinator.core.model.policy import Policy
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.planner import PlanExecutor, run_to_completion
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.roster import Roster

@@ -13,8 +13,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import asdict, dataclass, field, replace
 from math import ceil
 
-from coordinator.core.controller.placement.backoffs import backed_off
 from coordinator.core.model.shard import Shard
+from coordinator.core.placement.backoffs import backed_off
 from tests.core.limit_checks import check_limits_on_commit, find_needless_wait
 from tests.sim.system import rules
 from tests.sim.system.config import BOOT_S, SimConfig, draw_config

@@ -15,11 +15,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 
 from coordinator.consensus import ConsensusNode
-from coordinator.core.controller.moves import deadlines
-from coordinator.core.controller.ownership import claim_window, membership
+from coordinator.core.moves.decisions import deadlines
+from coordinator.core.ownership.decisions import claim_window, membership
+from coordinator.core.ownership.trackers.cluster_restart import RestartGuard
+from coordinator.core.ownership.trackers.leases import LeaseTracker
 from coordinator.core.rules import executors, handoffs
-from coordinator.core.tracking.ownership.cluster_restart import RestartGuard
-from coordinator.core.tracking.ownership.leases import LeaseTracker
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader import heartbeats
 from shard_coordinator.executor.crashes.name_lock import MachineLock, NameLock

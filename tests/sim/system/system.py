@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any, Final
 from unittest.mock import patch
 
-from coordinator.core.health import parks
+from coordinator.core.failures.health import parks
 from coordinator.node import Node
 from shard_coordinator.network.transport import Response
 from tests.sim.disk import SimDisk

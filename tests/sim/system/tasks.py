@@ -19,8 +19,8 @@ from math import inf
 from typing import Any, Final
 from unittest.mock import patch
 
+from coordinator.core.failures.trackers import tasks as task_tracking
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures import tasks as task_tracking
 from shard_coordinator import Executor, Shard
 from shard_coordinator.executor.key_lists import complete, follower
 from shard_coordinator.executor.shards import failures, slow_starts

@@ -9,7 +9,7 @@ check.
 import pytest
 
 from coordinator.core.model.eligibility import Room
-from coordinator.core.tracking.moves.pool_indexes import UnassignedShards
+from coordinator.core.moves.trackers.pool_indexes import UnassignedShards
 from tests.sim.system.limits import run_seed
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]

@@ -12,8 +12,8 @@ from pathlib import Path
 from coordinator.__main__ import main
 from coordinator.consensus.storage.disk import DiskUnwritable
 from coordinator.consensus.storage.sqlite import JournalFile
+from coordinator.core.balancing.decisions import passes
 from coordinator.core.commands import StartCordon
-from coordinator.core.controller.balancing import passes
 from coordinator.core.queries.conditions import assignment, balancing, executors, imports
 from coordinator.core.rules import RULES
 from coordinator.leader import divergence

@@ -14,7 +14,7 @@ from functools import partial
 
 import aiohttp
 
-from coordinator.core.health.retries import PROOF_S
+from coordinator.core.failures.health.retries import PROOF_S
 from shard_coordinator import ShardRecord, views
 from tests.ports import free_port
 from tests.rig.nodes import make_certificates

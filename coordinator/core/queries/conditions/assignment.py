@@ -5,12 +5,12 @@ from itertools import islice
 from math import ceil
 from typing import Final
 
-from coordinator.core.controller.ownership.mass_failure_failover import hold_limit_s
-from coordinator.core.controller.placement.imported_shards import awaited_executors
-from coordinator.core.controller.placement.pools_and_ceilings import OTHER_UNIT_RATIO
-from coordinator.core.health.verdict import Signal
+from coordinator.core.failures.health.verdict import Signal
 from coordinator.core.model.eligibility import Obstacle
 from coordinator.core.model.shard import Cause
+from coordinator.core.ownership.decisions.mass_failure_failover import hold_limit_s
+from coordinator.core.placement.imported_shards import awaited_executors
+from coordinator.core.placement.pools_and_ceilings import OTHER_UNIT_RATIO
 from coordinator.core.queries.conditions.blame import are_few
 from coordinator.core.queries.conditions.imports import unmatched_executors
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity

@@ -4,25 +4,25 @@ from collections.abc import Collection, Iterator, Mapping
 from itertools import islice
 from typing import Final
 
-from coordinator.core.controller import messages
-from coordinator.core.controller.balancing.decide import (
+from coordinator.core import messages
+from coordinator.core.balancing.decisions.decide import (
     LISTENING,
     OUTAGE_SKIPS,
     STALE_DATA,
     decide,
     why_stopped,
 )
-from coordinator.core.controller.balancing.least_gap import least_gaps
-from coordinator.core.controller.balancing.quiet import has_nearly_full
-from coordinator.core.controller.balancing.relief import expects_relief, is_filled_by_one_shard
-from coordinator.core.controller.balancing.urgent import find_above_floor
-from coordinator.core.controller.placement.fleet_summary import (
+from coordinator.core.balancing.decisions.least_gap import least_gaps
+from coordinator.core.balancing.decisions.quiet import has_nearly_full
+from coordinator.core.balancing.decisions.relief import expects_relief, is_filled_by_one_shard
+from coordinator.core.balancing.decisions.urgent import find_above_floor
+from coordinator.core.model.policy import BalancerMode
+from coordinator.core.placement.fleet_summary import (
     Fleet,
     build_fleet,
     counts_shards,
     load_distribution,
 )
-from coordinator.core.model.policy import BalancerMode
 from coordinator.core.planner import BlockedReason, Plan, StopReason, fleet_stats
 from coordinator.core.planner.capacity import is_within
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity

@@ -6,15 +6,16 @@ from itertools import chain, filterfalse, islice
 from math import ceil, inf
 from typing import Final
 
-from coordinator.core.controller.balancing.decide import STARTS_FAILING
-from coordinator.core.controller.failures.readiness import keeps_crashing_under_its_name
-from coordinator.core.controller.placement.backoffs import backed_off
-from coordinator.core.health.exclusions import BACKOFFS, Fault, Spared
-from coordinator.core.health.parks import is_parked_for_crashes
-from coordinator.core.health.retries import FailedShard, Standing
-from coordinator.core.health.verdict import Signal
+from coordinator.core.balancing.decisions.decide import STARTS_FAILING
+from coordinator.core.failures.decisions.readiness import keeps_crashing_under_its_name
+from coordinator.core.failures.health.exclusions import BACKOFFS, Fault, Spared
+from coordinator.core.failures.health.parks import is_parked_for_crashes
+from coordinator.core.failures.health.retries import FailedShard, Standing
+from coordinator.core.failures.health.verdict import Signal
+from coordinator.core.failures.trackers.tasks import FailureSeries
 from coordinator.core.model.actions import CutOff
 from coordinator.core.model.shard import Shard
+from coordinator.core.placement.backoffs import backed_off
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
 from coordinator.core.queries.conditions.failed_jobs import find_failing_jobs
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
@@ -28,7 +29,6 @@ from coordinator.core.queries.failures import (
 )
 from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
 from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
-from coordinator.core.tracking.failures.tasks import FailureSeries
 from coordinator.core.tracking.soft_state import SoftState
 
 STORE_FAILING_S: Final = 10.0

@@ -4,7 +4,7 @@ from collections import defaultdict
 from collections.abc import Iterator
 from itertools import chain, islice
 
-from coordinator.core.controller.drains.pace import failing_in_flight
+from coordinator.core.drains.decisions.pace import failing_in_flight
 from coordinator.core.model.actions import Target, targets_of
 from coordinator.core.queries.blocked_shards import BlockedShards
 from coordinator.core.queries.conditions.model import Finding, Observation

@@ -4,8 +4,8 @@ from collections import Counter
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from coordinator.core.controller.ownership.strays import find_strays
 from coordinator.core.model.events import EventKind
+from coordinator.core.ownership.decisions.strays import find_strays
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.traffic import NAMES_MAX, list_names
 from coordinator.core.queries.unclean_ends import unclean_ends

@@ -12,12 +12,12 @@ from collections.abc import Collection, Iterator
 from itertools import islice
 from typing import Final
 
-from coordinator.core.health.jobs import JobHealth
+from coordinator.core.failures.health.jobs import JobHealth
+from coordinator.core.failures.trackers.jobs import UNNAMED
+from coordinator.core.failures.trackers.tasks import FAILING_MIN_S
 from coordinator.core.queries.conditions.executors import RECENT_MINUTES
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.queries.failures import FEW_SHARDS, FEW_SHARDS_RATIO, LARGE_SHARE, error_text
-from coordinator.core.tracking.failures.jobs import UNNAMED
-from coordinator.core.tracking.failures.tasks import FAILING_MIN_S
 
 JOBS_NAMED_MAX: Final = 3
 

@@ -3,11 +3,11 @@
 from collections.abc import Iterator
 from typing import Final
 
+from coordinator.core.failures.trackers.evidence import GRACE_S
 from coordinator.core.model.actions import CutOff
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState
-from coordinator.core.tracking.failures.evidence import GRACE_S
 from coordinator.core.tracking.soft_state import SoftState
 
 REPORT_AFTER_S: Final = 10.0

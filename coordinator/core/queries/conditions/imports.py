@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
-from coordinator.core.controller.placement.imported_shards import awaited_executors
 from coordinator.core.model.shard import Cause, Shard
+from coordinator.core.placement.imported_shards import awaited_executors
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.namespace import NamespaceState

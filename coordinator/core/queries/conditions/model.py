@@ -6,7 +6,7 @@ from enum import StrEnum
 from types import MappingProxyType
 from typing import Literal, NamedTuple
 
-from coordinator.core.controller.placement.fleet_summary import Fleet
+from coordinator.core.placement.fleet_summary import Fleet
 from coordinator.core.queries.pools import PoolStatus
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState

@@ -7,8 +7,8 @@ be no current plan. This reads only the loads and the shards that heartbeats cal
 import heapq
 from typing import Final, NamedTuple
 
-from coordinator.core.controller.balancing.quiet import start_mark
-from coordinator.core.controller.placement.fleet_summary import counts_shards
+from coordinator.core.balancing.decisions.quiet import start_mark
+from coordinator.core.placement.fleet_summary import counts_shards
 from coordinator.core.queries.conditions.model import Observation
 
 # A few long jobs are ordinary. "A few" is half of an executor's shards, within these limits.

@@ -3,7 +3,7 @@
 from collections.abc import Iterator
 from typing import Final
 
-from coordinator.core.controller.messages import describe_vanished_load
+from coordinator.core.messages import describe_vanished_load
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.queries.traffic import list_names
 

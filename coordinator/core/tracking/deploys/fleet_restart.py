@@ -1,6 +1,6 @@
 """Tracks a rolling restart of the executors, for a balancer that would leave the last one empty.
 
-A *refill* levels the shards that the restart displaced; see `controller/balancing/refill.py`.
+A *refill* levels the shards that the restart displaced; see `balancing/decisions/refill.py`.
 """
 
 from collections.abc import Mapping

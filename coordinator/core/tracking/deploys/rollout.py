@@ -7,6 +7,7 @@ from math import inf
 from typing import Final, NamedTuple
 
 from coordinator.core.commands import Outcome, Reason, Refused
+from coordinator.core.failures.trackers.successions import Successions
 from coordinator.core.model.types import CloseCause
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.deploys.fleet_restart import (
@@ -16,7 +17,6 @@ from coordinator.core.tracking.deploys.fleet_restart import (
     FleetRestart,
 )
 from coordinator.core.tracking.deploys.progress import DeployTracker
-from coordinator.core.tracking.failures.successions import Successions
 from coordinator.core.tracking.roster import Roster
 
 _LIMIT_REASONS: Final = (Reason.CLUSTER_FULL, Reason.QUOTA_EXCEEDED, Reason.CONFLICT)

@@ -5,7 +5,7 @@ may really have ended, and the status and the capacity advice would then show it
 former means are kept here instead. A shard gets its own back when it leaves the executor, and
 checkpoints contain them, so that the next leader finds the same loss.
 
-`controller/balancing/vanished.py` decides when that state begins and ends.
+`balancing/decisions/vanished.py` decides when that state begins and ends.
 """
 
 from collections import Counter

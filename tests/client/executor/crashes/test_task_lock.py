@@ -9,7 +9,7 @@ import tempfile
 
 import pytest
 
-from coordinator.core.controller.ownership.membership import REPORT_DELAY_S
+from coordinator.core.ownership.decisions.membership import REPORT_DELAY_S
 from shard_coordinator.executor.crashes.task_lock import TaskLock, take_task_lock
 from tests.waiting import until
 

@@ -1,0 +1,1 @@
+"""Moves that even out the load."""

@@ -1,0 +1,1 @@
+"""A drain's order, pace and result."""

@@ -1,0 +1,1 @@
+"""Broken shards and executors: the evidence, the verdict, and what follows from it."""

@@ -1,0 +1,1 @@
+"""Who may run a shard: joins, leases, claims, elections and mass failures."""
