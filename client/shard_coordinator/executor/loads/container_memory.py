@@ -1,4 +1,21 @@
-"""Tells the leader how full the container is, so that balancing does not overfill it."""
+"""Tells the leader how full the container is, so that balancing does not overfill it.
+
+A report is computed from the container's `measured` bytes, without those of its neighbours:
+
+    base       = measured, before the executor had any shard
+    of_shards  = held * the estimate of one shard, from `MemoryShare`
+    used       = min(measured, base + of_shards)
+    settled    = the fewest shards that were held during the last `SETTLING_S`
+
+What is measured above `base + of_shards` was freed by shards that have left. Python will use it
+again, so it counts as free.
+
+`of_shards / held` is far too high for a further shard if the first one has loaded a model. So the
+leader also gets `of_arrivals / arrivals`: the growth of `used` per shard that has joined others.
+For example, `used` is 900 MB with 2 shards, and 930 MB once 3 more have settled. Then `arrivals` is
+3 and `of_arrivals` is 30 MB. If `used` later exceeds 960 MB with no further shard, the process has
+grown more without arrivals than with them, as it does with a cache, and both return to 0.
+"""
 
 import math
 from collections import deque
@@ -7,7 +24,6 @@ from functools import partial
 from typing import Final
 
 from msgspec import UNSET, UnsetType
-from msgspec.structs import replace
 
 from shard_coordinator.executor.loads.memory_group import MemoryUse, find_memory_group, read_memory
 from shard_coordinator.executor.loads.memory_shares import MemoryShare
@@ -20,6 +36,29 @@ def own_container() -> ContainerMemory | None:
     """Begin to measure this process's container, if that has a memory limit."""
     group = find_memory_group()
     return None if group is None else ContainerMemory(partial(read_memory, group))
+
+
+class _Arrivals:
+    """The shards that have joined others, and by how many bytes `used` grew while they loaded."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self.growth = 0
+        self._last_held = 0
+        self._last_used = 0
+        self._used_after_arrival = 0
+
+    def record_settled(self, held: int, used: int) -> None:
+        """Follow a measurement during which no shard was loading."""
+        growth_since_arrival = used - self._used_after_arrival
+        # The first shards may have caused the loading of a model, so they tell nothing.
+        if self._last_held > 0 and held > self._last_held:
+            self.count += held - self._last_held
+            self.growth += max(0, used - self._last_used)
+            self._used_after_arrival = used
+        elif self.growth > 0 and growth_since_arrival > self.growth:
+            self.count = self.growth = 0
+        self._last_held, self._last_used = held, used
 
 
 class ContainerMemory:
@@ -39,36 +78,27 @@ class ContainerMemory:
         self._share: Final = MemoryShare(first.limit - self._base)
         self._counts: Final[deque[tuple[float, int]]] = deque()
         """The time and the number of shards at each report, back to `SETTLING_S` ago."""
-        self._last_settled = MemorySignals(0, 0, 0, 0)
-        """The last report in which no shard was loading."""
-        self._used_after_arrivals = 0
-        """`used` when new shards last settled."""
+        self._arrivals: Final = _Arrivals()
 
     def report(self, now: float, held: int) -> MemorySignals | UnsetType:
         """Measure now, with this many shards."""
         if (use := self._read()) is None:
             return UNSET
-        own = self._measure(now, held, MemoryUse(use.used - use.of_neighbours, use.limit))
-        return replace(own, used=own.used + use.of_neighbours)
-
-    def _measure(self, now: float, held: int, use: MemoryUse) -> MemorySignals:
-        settled = self._count_settled(now, held)
-        self._share.update(max(0, use.used - self._base), held=held, started=held)
-        # The rest of the growth was freed by shards that have left, and Python will use it again.
+        measured = use.used - use.of_neighbours
+        self._share.update(max(0, measured - self._base), held=held, started=held)
         of_shards = math.ceil(self._share.bytes * held)
-        used, last = min(use.used, self._base + of_shards), self._last_settled
-        arrivals, of_arrivals = last.arrivals, last.of_arrivals
-        if settled < held:
-            return MemorySignals(use.limit, used, of_shards, settled, arrivals, of_arrivals)
-        # The first shards may have caused the loading of a model, so they tell nothing.
-        if held > last.settled > 0:
-            arrivals += held - last.settled
-            of_arrivals += max(0, used - last.used)
-            self._used_after_arrivals = used
-        elif used - self._used_after_arrivals > of_arrivals > 0:
-            arrivals = of_arrivals = 0  # it also grows without them, as a cache does
-        self._last_settled = MemorySignals(use.limit, used, of_shards, held, arrivals, of_arrivals)
-        return self._last_settled
+        used = min(measured, self._base + of_shards)
+        settled = self._count_settled(now, held)
+        if settled == held:
+            self._arrivals.record_settled(held, used)
+        return MemorySignals(
+            limit=use.limit,
+            used=used + use.of_neighbours,
+            of_shards=of_shards,
+            settled=settled,
+            arrivals=self._arrivals.count,
+            of_arrivals=self._arrivals.growth,
+        )
 
     def _count_settled(self, now: float, held: int) -> int:
         """Return the fewest shards that the executor had during the last `SETTLING_S`."""
