@@ -102,13 +102,11 @@ def _read(records: Records) -> list[Record]:
 def _default_folder(records: list[Record]) -> Path:
     used = [Path(one.folder) for one in records]
     machine_id, places = _machine_id(), _places()
-    # These are the names of release 0.3.0. Machines can share a home folder.
+    # Existing folders have these names, so they cannot change. Machines can share a home folder.
     names = [digest(f"{one} {os.geteuid()}") for one in (machine_id, socket.gethostname()) if one]
     existing = [one for place in places for one in _folders(place, names, is_any=not machine_id)]
-    # The clients of a 0.3.0 node leave no records, so it may be serving any namespace.
-    unrecorded = [one for one in existing if one not in used and local_folder.is_listening(one)]
     new = Path(f"{places[0]}{names[0] if names else digest(f' {os.geteuid()}')}")
-    return next(filter(_is_usable, [*unrecorded, *existing, *used]), new)
+    return next(filter(_is_usable, [*existing, *used]), new)
 
 
 def _places() -> list[Path]:
