@@ -17,6 +17,7 @@ from pysyncobj.transport import Transport
 from pysyncobj.version import VERSION
 
 from coordinator.consensus.base import codec
+from shard_coordinator._support.log_throttle import LogThrottle
 
 VERSION_EXPECTED: Final = "0.3.17"
 if VERSION != VERSION_EXPECTED:  # pragma: no cover
@@ -69,16 +70,11 @@ class RateLimitFilter(logging.Filter):
 
     def __init__(self, interval_s: float = 5.0) -> None:
         super().__init__()
-        self._interval_s = interval_s
-        self._last: dict[str, float] = {}
+        self._throttle = LogThrottle(interval_s)
 
     def filter(self, record: logging.LogRecord) -> bool:
         """Return whether the record should be logged."""
-        now = time.monotonic()
-        if now - self._last.get(record.msg, -self._interval_s) < self._interval_s:
-            return False
-        self._last[record.msg] = now
-        return True
+        return self._throttle.allows(time.monotonic(), record.msg)
 
 
 logging.getLogger("pysyncobj.syncobj").addFilter(RateLimitFilter())
