@@ -30,10 +30,14 @@ class Address(NamedTuple):
 
 
 class HostName:
-    """The addresses of one host, shared by all threads and event loops of the process."""
+    """The addresses of one host. All threads and event loops of the process can share it.
 
-    def __init__(self, host: str) -> None:
-        self._host: Final = host
+    A lookup's result is used without a further lookup for `fresh_s`.
+    """
+
+    def __init__(self, host: str, fresh_s: float) -> None:
+        self.host: Final = host
+        self._fresh_s: Final = fresh_s
         self._addresses: list[Address] = []
         self._is_literal = False
         with contextlib.suppress(ValueError):
@@ -60,7 +64,7 @@ class HostName:
 
     def explain_timeout(self, otherwise: str) -> str:
         """Say why there was no connection in time."""
-        return f"the DNS lookup of {self._host} got no response" if self.is_pending else otherwise
+        return f"the DNS lookup of {self.host} got no response" if self.is_pending else otherwise
 
     async def resolve(self) -> list[Address]:
         """Return the addresses, or the last known ones if DNS is slow or down. Raises OSError."""
@@ -71,14 +75,14 @@ class HostName:
         elif wait_s > 0.0 and not self._lookup.done():
             await asyncio.wait([_end_of(self._lookup)], timeout=wait_s)
         if not self._addresses:
-            what = f"the DNS lookup of {self._host} failed: {self._error}"
+            what = f"the DNS lookup of {self.host} failed: {self._error}"
             raise socket.gaierror(socket.EAI_FAIL, what)
         return self._addresses
 
     def refresh(self) -> None:
         """Start a lookup, unless one is running or the addresses are fresh."""
         now = time.monotonic()
-        is_fresh = bool(self._addresses) and now < self._began_at + FRESH_S
+        is_fresh = bool(self._addresses) and now < self._began_at + self._fresh_s
         if self._is_literal or is_fresh or not self._lookup.done():
             return
         lookup: Future[None] = Future()
@@ -94,7 +98,7 @@ class HostName:
 
     def _look_up(self, lookup: Future[None]) -> None:
         try:
-            entries = socket.getaddrinfo(self._host, 0, type=socket.SOCK_STREAM)
+            entries = socket.getaddrinfo(self.host, 0, type=socket.SOCK_STREAM)
             self._addresses = [Address(entry[0], ip_of(entry[4])) for entry in entries]
         except OSError as error:
             self._error = error.strerror or str(error)
@@ -133,7 +137,7 @@ def ip_of(socket_address: tuple[object, ...]) -> str:
 @lru_cache(_HOSTS_MAX)
 def host_name(host: str) -> HostName:
     """Return the process's entry for a host name or an IP address."""
-    return HostName(host)
+    return HostName(host, FRESH_S)
 
 
 def host_name_of(url: str) -> HostName:

@@ -13,14 +13,16 @@ from typing import Final
 
 from coordinator.consensus.transport.connection import Link, LinkOwner
 from coordinator.consensus.transport.peers import KnownPeers
-from coordinator.consensus.transport.resolver import Resolver
 from shard_coordinator._support.parsing.hosts import split_address
+from shard_coordinator.network.host_names import HostName
 
 WARN_AFTER_S: Final = 10.0
 """How long a peer may be unreachable without a warning, as while all nodes start or stop."""
 REFRESH_EVERY_S: Final = 10.0
 """How often a connected peer's name is looked up. The peer may have dialled from a new address
 before DNS had it, and DNS may be down by the time that this node must dial."""
+LOOKUP_WAIT_S: Final = 5.0
+"""How long an attempt waits for a name's first address. A later attempt uses a late result."""
 
 
 class Dialler:
@@ -39,7 +41,7 @@ class Dialler:
         self._peers = peers
         self._up = up
         self._rng = rng
-        self._resolvers: dict[bool, Resolver] = {}  # by `is_alternative`
+        self._host_names: dict[bool, HostName] = {}  # by `is_alternative`
         self._unlinked_at = owner.loop.time()
 
     async def run(self) -> None:
@@ -49,32 +51,28 @@ class Dialler:
         delay_s = shortest_s = policy.redial_min_s if dials_first else policy.redial_max_s
         if not dials_first:
             await asyncio.sleep(delay_s)
-        try:
-            for is_second in itertools.cycle((False, True)):
-                # Without a majority, nobody may be left to report that a moved member was edited.
-                is_isolated = (len(self._up) + 1) * 2 <= len(self._peers.members.addresses)
-                listed = addresses.alternative(self._peer) if is_second and is_isolated else None
-                host, port = split_address(listed or addresses.lookup(self._peer))
-                resolver = self._resolver(host, is_alternative=listed is not None)
-                if await self._hold_link(resolver, port) > policy.redial_max_s:
-                    delay_s = shortest_s
-                await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
-                delay_s = min(delay_s * 2, policy.redial_max_s)
-        finally:
-            for resolver in self._resolvers.values():
-                resolver.close()
+        for is_second in itertools.cycle((False, True)):
+            # Without a majority, nobody may be left to report that a moved member was edited.
+            is_isolated = (len(self._up) + 1) * 2 <= len(self._peers.members.addresses)
+            listed = addresses.alternative(self._peer) if is_second and is_isolated else None
+            host, port = split_address(listed or addresses.lookup(self._peer))
+            name = self._host_name(host, is_alternative=listed is not None)
+            if await self._hold_link(name, port) > policy.redial_max_s:
+                delay_s = shortest_s
+            await asyncio.sleep(delay_s * self._rng.uniform(0.5, 1.0))
+            delay_s = min(delay_s * 2, policy.redial_max_s)
 
-    def _resolver(self, host: str, *, is_alternative: bool) -> Resolver:
-        resolver = self._resolvers.setdefault(is_alternative, Resolver(host))
-        if host != resolver.host:
-            resolver.close()
-            resolver = self._resolvers[is_alternative] = Resolver(host)
-        return resolver
+    def _host_name(self, host: str, *, is_alternative: bool) -> HostName:
+        name = self._host_names.get(is_alternative)
+        if name is None or name.host != host:
+            # Each attempt makes a lookup, so that a peer's new address is used at once.
+            name = self._host_names[is_alternative] = HostName(host, fresh_s=0.0)
+        return name
 
-    async def _hold_link(self, resolver: Resolver, port: int) -> float:
+    async def _hold_link(self, name: HostName, port: int) -> float:
         """Connect unless a link exists, wait until it closes, and return how long it lasted."""
         try:
-            link = self._up.get(self._peer) or await self._connect(await resolver.resolve(), port)
+            link = self._up.get(self._peer) or await self._connect(await _resolve(name), port)
         except OSError as error:
             is_recent = self._owner.loop.time() - self._unlinked_at < WARN_AFTER_S
             level = logging.INFO if is_recent else logging.WARNING
@@ -86,7 +84,7 @@ class Dialler:
             while not link.closed.done():
                 # The peer's hello may have reported a move to another name.
                 host, _ = split_address(self._peers.addresses.lookup(self._peer))
-                self._resolver(host, is_alternative=False).refresh()
+                self._host_name(host, is_alternative=False).refresh()
                 await asyncio.wait([link.closed], timeout=REFRESH_EVERY_S)
         finally:
             link.abort()
@@ -115,3 +113,13 @@ class Dialler:
             link.abort()
             raise
         return link
+
+
+async def _resolve(name: HostName) -> list[str]:
+    """Return the IP addresses to try. Raises OSError."""
+    try:
+        async with asyncio.timeout(LOOKUP_WAIT_S):
+            addresses = await name.resolve()
+    except TimeoutError:
+        raise OSError(name.explain_timeout("the DNS lookup was slow")) from None
+    return list(dict.fromkeys(address.ip for address in addresses))

@@ -112,7 +112,9 @@ async def test_a_member_that_is_down_does_not_prevent_readiness(pods):
     await wait_until_ready(await pods.restart_at(number=1, ip="127.0.0.1"))
 
 
-async def test_a_broken_link_between_followers_does_not_end_readiness(pods):
+async def test_a_broken_link_between_followers_does_not_end_readiness(pods, monkeypatch):
+    # A lookup that a busy machine delays must not lead to the last known address.
+    monkeypatch.setattr("shard_coordinator.network.host_names.REFRESH_WAIT_S", 60.0)
     first, second = (number for number, node in pods.nodes.items() if not node.leader.is_leading)
     # Point every name at an unused address, so that the aborted link cannot reconnect.
     pods.dns.records.update(dict.fromkeys(pods.dns.records, "127.0.0.2"))

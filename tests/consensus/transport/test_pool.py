@@ -159,10 +159,23 @@ async def test_dns_may_be_slower_than_the_connect_timeout(pools: Pools):
     await until(lambda: a.up and b.up)
 
 
+async def test_a_first_lookup_that_hangs_is_logged_and_its_late_result_is_used(
+    pools: Pools, caplog, monkeypatch
+):
+    monkeypatch.setattr("coordinator.consensus.transport.dialler.LOOKUP_WAIT_S", 0.05)
+    caplog.set_level("INFO")
+    pools.dns.hanging.update(pools.dns.records)
+    a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
+    await until(lambda: "the DNS lookup of a.test got no response" in caplog.text)
+    assert pools.dns.lookups["a.test"] == 1
+    pools.dns.hanging.clear()
+    await until(lambda: a.up and b.up)
+
+
 async def test_a_link_returns_while_dns_does_not_respond(pools: Pools):
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
     await until(lambda: a.up and b.up)
-    pools.dns.delay_s = 3600
+    pools.dns.hanging.update(pools.dns.records)
     a.abort_all()
     assert not a.up
     await until(lambda: a.up)
@@ -177,8 +190,9 @@ async def test_a_peer_that_dialled_from_a_new_address_is_found_there_in_a_dns_ou
     await until(lambda: a.up and b.up)
     with idle_time():
         await asyncio.sleep(0.2)  # until a has stopped dialling
-        pools.dns.records["b.test"] = "127.0.0.1"
-        await asyncio.sleep(0.1)
+    pools.dns.records["b.test"] = "127.0.0.1"
+    lookups = pools.dns.lookups["b.test"]
+    await until(lambda: pools.dns.lookups["b.test"] >= lookups + 2)  # so one has ended
     pools.dns.records.clear()
     await b.stop()
     restarted = await pools.start("b", members="ab")
