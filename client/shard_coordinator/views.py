@@ -4,6 +4,9 @@ Optional fields have defaults and unknown fields are ignored, so clients and nod
 versions work together. Utilisation is load divided by capacity.
 """
 
+# Nodes also send the records whose fields have a `#:` comment or a docstring. Those texts are the
+# descriptions in the OpenAPI document.
+
 from typing import Any
 
 from msgspec import Struct
@@ -79,12 +82,12 @@ class Policy(Struct, frozen=True):
 
 
 class AlarmView(Struct, frozen=True):
-    """A condition in a namespace that needs an operator's attention."""
+    """A condition that needs an operator's attention."""
 
-    namespace: str
-    alarm: str = ""
-    state: str = ""
-    since: str = ""
+    namespace: str  #: Namespace name.
+    alarm: str = ""  #: The kind of alarm.
+    state: str = ""  #: `holding` while failover is paused, then `proceeded`.
+    since: str = ""  #: When the alarm was raised.
 
 
 class NamespaceView(Struct, frozen=True):
@@ -113,40 +116,41 @@ class NamespacesPage(Struct, frozen=True):
 
 
 class CordonView(Struct, frozen=True):
-    """A cordon, which prevents new assignments to an executor or host."""
+    """A cordon: the target keeps its shards but receives no new ones."""
 
-    target: str = ""
-    reason: str = ""
-    by: str = ""
-    since: str = ""
-    until: str | None = None
+    target: str = ""  #: `executor/NAME`, `host/NAME` or `zone/NAME`.
+    reason: str = ""  #: The operator's reason.
+    by: str = ""  #: Who set the cordon.
+    since: str = ""  #: When the cordon was set.
+    until: str | None = None  #: When it expires; null if it does not.
 
 
 class AwaitedWork(Struct, frozen=True):
     """Running work, such as requests or jobs, that a move or a drain waits for."""
 
-    executor: str
-    key: str | None = None  # None if it belongs to no shard, like requests of sticky sessions
-    count: int = 0
-    oldest_s: float = 0.0
-    what: str = ""  # the executor's description of the oldest
-    left_s: float | None = None  # until the executor interrupts it
+    executor: str  #: The executor that runs it.
+    key: str | None = None  #: Its shard; null if it has none, like the requests of sticky sessions.
+    count: int = 0  #: Number of requests or jobs.
+    oldest_s: float = 0.0  #: How long the oldest has run.
+    what: str = ""  #: The executor's description of the oldest, such as `POST /jobs/7`.
+    left_s: float | None = None  #: Seconds until the executor interrupts it; null if it does not.
 
 
 class TrafficView(Struct, frozen=True):
     """A web worker's requests. Totals count from the start of its process."""
 
-    local: int = 0
-    forwarded: int = 0
-    errors: dict[str, int] = {}  # by cause
-    wait_s: float = 0.0  # spent waiting for a shard
+    local: int = 0  #: Keyed requests that it received and ran itself.
+    forwarded: int = 0  #: Keyed requests that it received and passed on.
+    errors: dict[str, int] = {}  #: The error responses that it produced, by cause.
+    wait_s: float = 0.0  #: The time that requests spent waiting for a shard.
     local_per_s: float | None = None
-    forwarded_per_s: float | None = None
-    errors_per_s: float | None = None
-    keys: int = 0  # in memory
-    unsaved_s: float = 0.0  # the age of the oldest unsaved change
-    cannot_reach: list[str] = []  # hosts
-    unreachable_from: list[str] = []  # hosts
+    """The rate in the last 10 to 20 s; null before the second report."""
+    forwarded_per_s: float | None = None  #: Likewise.
+    errors_per_s: float | None = None  #: Likewise.
+    keys: int = 0  #: Keys in memory.
+    unsaved_s: float = 0.0  #: The age of its oldest unsaved change.
+    cannot_reach: list[str] = []  #: Hosts with running workers from which it gets no response.
+    unreachable_from: list[str] = []  #: Hosts with workers that get no response from it.
 
 
 class ExecutorView(Struct, frozen=True):
@@ -195,14 +199,14 @@ class ExecutorView(Struct, frozen=True):
 
 
 class ReturningExecutor(Struct, frozen=True):
-    """A restarting executor whose shards are reserved for it."""
+    """An executor that is restarting. Its shards are reserved for it."""
 
-    executor: str
-    host: str = ""
-    version: str = ""
-    shards: int = 0
-    since: str = ""
-    window_s: float = 0.0  # duration of the reservation
+    executor: str  #: Executor name.
+    host: str = ""  #: The machine it ran on.
+    version: str = ""  #: The software version it ran.
+    shards: int = 0  #: Number of reserved shards.
+    since: str = ""  #: When it left.
+    window_s: float = 0.0  #: Length of the reservation in seconds. A new leader restarts the timer.
 
 
 class ExecutorsPage(Struct, frozen=True):
@@ -213,10 +217,12 @@ class ExecutorsPage(Struct, frozen=True):
 
 
 class BlockedShard(Struct, frozen=True):
-    """A shard that blocks a drain."""
+    """A shard that a drain cannot move."""
 
-    key: str
+    key: str  #: Shard key.
     reason: str = ""
+    """`pinned`, `release_overdue`, `no_target`, `not_listed` if no target's list of keys has it, or
+    `no_room` under a pool or ceiling."""
 
 
 class DrainView(Struct, frozen=True):
@@ -252,34 +258,34 @@ class DrainsPage(Struct, frozen=True):
 
 
 class HostView(Struct, frozen=True):
-    """A host and the executors on it now."""
+    """A host and its executors."""
 
-    host: str
-    status: str = "active"
-    drain: str | None = None
-    cordon: CordonView | None = None
-    executors: list[str] = []
+    host: str  #: Host name.
+    status: str = "active"  #: Only `active` hosts receive shards.
+    drain: str | None = None  #: ID of the host's drain.
+    cordon: CordonView | None = None  #: The host's cordon.
+    executors: list[str] = []  #: Names of the executors on it.
 
 
 class ZoneView(Struct, frozen=True):
-    """A zone and the executors in it now."""
+    """A zone and its executors."""
 
-    zone: str
-    status: str = "active"
-    drain: str | None = None
-    cordon: CordonView | None = None
-    executors: list[str] = []
+    zone: str  #: Zone name.
+    status: str = "active"  #: Only `active` zones receive shards.
+    drain: str | None = None  #: ID of the zone's drain.
+    cordon: CordonView | None = None  #: The zone's cordon.
+    executors: list[str] = []  #: Names of the executors in it.
 
 
 # Shards
 
 
 class Strike(Struct, frozen=True):
-    """A crash or failed start that counts towards parking a shard automatically."""
+    """A crash, or a failed start or task, that a shard may have caused."""
 
-    kind: str
-    executor: str
-    at: str
+    kind: str  #: The kind of failure.
+    executor: str  #: The executor that held the shard.
+    at: str  #: When the failure happened.
 
 
 class ShardErrorView(Struct, frozen=True):
@@ -292,24 +298,24 @@ class ShardErrorView(Struct, frozen=True):
 
 
 class NotThere(Struct, frozen=True):
-    """The reason why a shard is not moved to a given executor."""
+    """An executor that the balancer does not move a shard to."""
 
-    executor: str
-    rule: str = ""
-    why: str = ""
+    executor: str  #: Executor name.
+    rule: str = ""  #: The rule that prevents the move.
+    why: str = ""  #: Explanation of `rule`.
 
 
 class ShardThen(Struct, frozen=True):
-    """The owner of a shard at a past time."""
+    """The owner of a shard at an earlier time."""
 
-    at: str = ""
-    known: bool = False  # if false, only `at`, `known_from` and `told` are meaningful
-    executor: str | None = None  # also None if the shard was unassigned
-    epoch: int | None = None
-    since: str | None = None
-    until: str | None = None  # time of the next ownership change
-    known_from: str | None = None
-    told: str = ""  # human-readable summary
+    at: str = ""  #: The requested time.
+    known: bool = False  #: Whether the ownership history reaches back that far.
+    executor: str | None = None  #: The owner; null if unknown or unassigned.
+    epoch: int | None = None  #: The owner's epoch.
+    since: str | None = None  #: When that period began.
+    until: str | None = None  #: When it ended; null if unknown or still current.
+    known_from: str | None = None  #: The start of this shard's ownership history.
+    told: str = ""  #: The same information as a sentence.
 
 
 class JobView(Struct, frozen=True):
@@ -364,15 +370,16 @@ class JobList(Struct, frozen=True):
 class JobRunView(Struct, frozen=True):
     """A requested run of a shard's job."""
 
-    id: str
-    job: str
-    key: str
-    state: str  # waiting, running, succeeded, failed, or lost: it may or may not have run
-    requested_at: str
-    executor: str | None = None
-    due: str | None = None  # what the function received
-    duration_s: float | None = None
-    error: str | None = None  # why it failed or was lost
+    id: str  #: Identifies the request. Several requests may share one run.
+    job: str  #: The job's name.
+    key: str  #: Shard key.
+    # waiting, running, succeeded, failed, or lost: it may or may not have run
+    state: str  #: `succeeded`, `failed` and `lost` are final.
+    requested_at: str  #: When the leader accepted the request.
+    executor: str | None = None  #: The executor that last received it.
+    due: str | None = None  #: The due time that the function received.
+    duration_s: float | None = None  #: How long it ran until it succeeded or failed.
+    error: str | None = None  #: Why it failed or was lost.
 
 
 class ShardView(Struct, frozen=True):
@@ -430,11 +437,11 @@ class ShardsPage(Struct, frozen=True):
 
 
 class DeclareAnswer(Struct, frozen=True):
-    """How many of the declared shards are new."""
+    """The result of declaring shards."""
 
-    created: int = 0
-    existing: int = 0
-    cursor: str = ""
+    created: int = 0  #: Number of new shards.
+    existing: int = 0  #: Number of keys that already existed.
+    cursor: str = ""  #: A revision that includes the new shards.
 
 
 # Events and mass failures
@@ -471,18 +478,19 @@ class EventsPage(Struct, frozen=True):
 
 
 class MassFailureView(Struct, frozen=True):
-    """Whether failover is paused because too many executors are unresponsive."""
+    """Whether failover is paused because many executors became unresponsive at once."""
 
-    namespace: str
-    state: str = "none"  # none, holding or proceeded
-    since: str | None = None
-    silent: int = 0
-    total: int = 0
-    executors: list[str] = []  # a sample of the unresponsive executors
-    proceeded_at: str | None = None
-    by: str = ""
-    reason: str = ""
-    given_up: int = 0
+    namespace: str  #: Namespace name.
+    state: str = "none"
+    """`holding`: failover is paused. `proceeded`: the unresponsive executors were given up."""
+    since: str | None = None  #: When the alarm was raised.
+    silent: int = 0  #: Number of unresponsive executors at that time.
+    total: int = 0  #: Number of executors at that time, or now if there is no alarm.
+    executors: list[str] = []  #: Up to 100 of the unresponsive executors, sorted by name.
+    proceeded_at: str | None = None  #: When failover resumed.
+    by: str = ""  #: Who resumed failover.
+    reason: str = ""  #: The reason given for resuming failover.
+    given_up: int = 0  #: Number of given-up executors. Their shards move when their leases expire.
 
 
 # Cluster
@@ -491,23 +499,25 @@ class MassFailureView(Struct, frozen=True):
 class EpochFloor(Struct, frozen=True):
     """The result of raising the epoch floor."""
 
-    next_epoch: int
-    shards: int = 0  # how many received a new epoch
-    clock_epoch: int = 0  # the first epoch of a cluster founded now
+    next_epoch: int  #: The epoch of the next assignment.
+    shards: int = 0  #: Number of shards that this request gave a new epoch.
+    clock_epoch: int = 0  #: The first epoch of a cluster founded now, by the leader's clock.
 
 
 class NodeView(Struct, frozen=True):
-    """A cluster member's status, as known to the responding node."""
+    """A cluster member, as seen by the responding node."""
 
-    node: str
-    role: str = ""
-    address: str = ""
-    api: str | None = None
-    is_reachable: bool = True
-    last_heard_age_s: float | None = None
-    match_index: int | None = None
+    node: str  #: Node name.
+    role: str = ""  #: `leader`, `follower`, `candidate`, `learner`, `quarantined`, or `unknown`.
+    address: str = ""  #: Raft address.
+    api: str | None = None  #: API URL, if known.
+    is_reachable: bool = True  #: Whether the responding node is connected to it.
+    last_heard_age_s: float | None = None  #: Seconds since its last message.
+    match_index: int | None = None  #: The last log index known to be replicated on it.
     formats: tuple[int, int] | None = None
-    has_same_state: bool | None = None  # as the responding node; None if they were not compared
+    """Oldest and newest log format it reads; null if disconnected."""
+    has_same_state: bool | None = None
+    """Whether its state recently equaled the responding node's; null if they were not compared."""
 
 
 class ClusterView(Struct, frozen=True):
@@ -558,10 +568,10 @@ class ExecutorShare(Struct, frozen=True):
 
 
 class DominantShard(Struct, frozen=True):
-    """A shard so heavy that no placement can balance the load."""
+    """A shard whose load alone exceeds an executor's fair share."""
 
-    key: str
-    load: float = 0.0
+    key: str  #: Shard key.
+    load: float = 0.0  #: Smoothed load.
 
 
 class PassView(Struct, frozen=True):
@@ -576,12 +586,12 @@ class PassView(Struct, frozen=True):
 
 
 class PauseView(Struct, frozen=True):
-    """Who paused the balancer, why and until when."""
+    """An active balancer pause."""
 
-    reason: str = ""
-    by: str = ""
-    since: str = ""
-    until: str | None = None
+    reason: str = ""  #: The operator's reason.
+    by: str = ""  #: Who paused the balancer.
+    since: str = ""  #: When the pause began.
+    until: str | None = None  #: When it expires; null if it does not.
 
 
 class HoldView(Struct, frozen=True):
@@ -670,44 +680,44 @@ class DryRunAnswer(Struct, frozen=True):
 
 
 class PlannedMove(Struct, frozen=True):
-    """A move, with the utilisations before and after it."""
+    """A move chosen by the planner."""
 
-    key: str
-    source: str
-    target: str
-    load: float = 0.0
-    reason: str = ""
-    gain: float = 0.0
-    source_before: float = 0.0
-    source_after: float = 0.0
-    target_before: float = 0.0
-    target_after: float = 0.0
-    swap_with: str | None = None
-    why: str = ""  # human-readable explanation
+    key: str  #: Shard key.
+    source: str  #: The executor that releases the shard.
+    target: str  #: The executor that receives it.
+    load: float = 0.0  #: The shard's load.
+    reason: str = ""  #: The planner's code for the kind of move.
+    gain: float = 0.0  #: Reduction in imbalance. In a swap, the heavier shard has the gain of both.
+    source_before: float = 0.0  #: Utilisation of the source before the move.
+    source_after: float = 0.0  #: Utilisation of the source after the move.
+    target_before: float = 0.0  #: Utilisation of the target before the move.
+    target_after: float = 0.0  #: Utilisation of the target after the move.
+    swap_with: str | None = None  #: In a swap, the shard that moves the other way.
+    why: str = ""  #: Explanation of the move.
 
 
 class RejectedMove(Struct, frozen=True):
-    """A candidate move and the rule that rejected it."""
+    """A move that the planner considered and rejected."""
 
-    key: str
-    source: str
-    target: str
-    load: float = 0.0
-    rule: str = ""
-    why: str = ""
-    worth: float = 0.0  # gain divided by the required gain; worthwhile above 1
+    key: str  #: Shard key.
+    source: str  #: The shard's owner.
+    target: str  #: The executor that would have received it.
+    load: float = 0.0  #: The shard's load.
+    rule: str = ""  #: The rule that prevents the move.
+    why: str = ""  #: Explanation of `rule`.
+    worth: float = 0.0  #: Gain per cost, as a multiple of the minimum that a move needs.
 
 
 class FleetView(Struct, frozen=True):
-    """Utilisation statistics across executors."""
+    """A summary of executor utilisation."""
 
-    executors: int = 0
-    hottest: float = 0.0
-    hottest_executor: str = ""
-    mean: float = 0.0
-    coldest: float = 0.0
-    coldest_executor: str = ""
-    spread: float = 0.0
+    executors: int = 0  #: Number of executors.
+    hottest: float = 0.0  #: Highest executor utilisation.
+    hottest_executor: str = ""  #: The executor with the highest utilisation.
+    mean: float = 0.0  #: Mean utilisation.
+    coldest: float = 0.0  #: Lowest executor utilisation.
+    coldest_executor: str = ""  #: The executor with the lowest utilisation.
+    spread: float = 0.0  #: Standard deviation of executor utilisation, divided by the mean.
 
 
 class PlanView(Struct, frozen=True):
@@ -763,12 +773,13 @@ class CapacityRow(Struct, frozen=True):
 class ZoneLossView(Struct, frozen=True):
     """The simulated loss of the zone with the most capacity."""
 
-    zone: str = ""
-    executors: int = 0
-    unplaced: int = 0
-    hottest: float = 0.0
-    mark: float | None = None
+    zone: str = ""  #: The zone.
+    executors: int = 0  #: Number of its executors.
+    unplaced: int = 0  #: Number of shards that no remaining executor could take.
+    hottest: float = 0.0  #: Highest utilisation after failover and balancing.
+    mark: float | None = None  #: `high_mark`, or else 1 if capacity is declared.
     survives: bool = False
+    """Whether every shard would run, and `hottest` is within `mark` if that is set."""
 
 
 class PoolView(Struct, frozen=True):
@@ -818,51 +829,51 @@ class CapacityView(Struct, frozen=True):
 
 
 class RealisedView(Struct, frozen=True):
-    """The measured effect of a decision, or the calculated effect for a dry run."""
+    """The measured result of a decision. For a dry run, the result it would have had."""
 
-    at: str = ""
-    spread: float = 0.0
-    hottest: float = 0.0
-    hottest_executor: str = ""
-    moved_load: float = 0.0
+    at: str = ""  #: When the result was measured.
+    spread: float = 0.0  #: Standard deviation of executor utilisation, divided by the mean.
+    hottest: float = 0.0  #: Highest executor utilisation.
+    hottest_executor: str = ""  #: The executor with the highest utilisation.
+    moved_load: float = 0.0  #: Measured load of the moved shards.
 
 
 class DecisionView(Struct, frozen=True):
-    """A balancing pass that planned moves, with its predicted and measured effect."""
+    """A balancing pass that planned moves."""
 
-    id: str
-    at: str = ""
-    dry_run: bool = False
-    moves: int = 0
-    moved_load: float = 0.0
-    stopped: str = ""
-    spread_before: float = 0.0
-    spread_predicted: float = 0.0
-    hottest_before: float = 0.0
-    hottest_predicted: float = 0.0
-    effect: str = "pending"
-    realised: RealisedView | None = None
-    repeats: int = 0
+    id: str  #: Decision ID.
+    at: str = ""  #: When the pass ran.
+    dry_run: bool = False  #: Whether the balancer was in dry-run mode and moved nothing.
+    moves: int = 0  #: Number of moves.
+    moved_load: float = 0.0  #: Total load of the planned moves.
+    stopped: str = ""  #: Why planning ended.
+    spread_before: float = 0.0  #: Spread before the moves.
+    spread_predicted: float = 0.0  #: Predicted spread after the moves.
+    hottest_before: float = 0.0  #: Highest utilisation before the moves.
+    hottest_predicted: float = 0.0  #: Predicted highest utilisation after the moves.
+    effect: str = "pending"  #: Whether the result has been measured yet.
+    realised: RealisedView | None = None  #: The measured result.
+    repeats: int = 0  #: Number of later dry-run passes that produced the same plan.
 
 
 class PassRow(Struct, frozen=True):
-    """One balancing pass, or consecutive passes with the same outcome."""
+    """One or more consecutive balancing passes with the same outcome."""
 
-    first_at: str = ""
-    last_at: str = ""
-    count: int = 1
-    outcome: str = ""
-    why: str = ""
-    moves: int = 0
-    decision: str | None = None
-    blocked: str | None = None
+    first_at: str = ""  #: When the first pass ran.
+    last_at: str = ""  #: When the last pass ran.
+    count: int = 1  #: Number of passes.
+    outcome: str = ""  #: Why they ended or were skipped.
+    why: str = ""  #: Explanation of `outcome`.
+    moves: int = 0  #: Number of planned moves.
+    decision: str | None = None  #: Decision ID, if moves were planned.
+    blocked: str | None = None  #: Why the busiest executor could not shed load, if it needed to.
 
 
 class HistoryView(Struct, frozen=True):
-    """The current leader's balancing passes and decisions, newest first."""
+    """Balancer activity in the current leader's term."""
 
-    passes: list[PassRow] = []
-    decisions: list[DecisionView] = []
+    passes: list[PassRow] = []  #: Recent passes, newest first.
+    decisions: list[DecisionView] = []  #: Recent decisions, newest first.
 
 
 class DecisionDetails(Struct, frozen=True):

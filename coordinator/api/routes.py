@@ -63,10 +63,8 @@ from coordinator.api.schemas.data_plane import (
     AcksRequest,
     AssignmentsResponse,
     CursorResponse,
-    DepartedResponse,
     HeartbeatResponse,
     IdleOfferRequest,
-    IdleOfferResponse,
     OwnerResponse,
     OwnersRequest,
     OwnersResponse,
@@ -74,6 +72,7 @@ from coordinator.api.schemas.data_plane import (
 )
 from coordinator.api.schemas.jobs import JobsRequest, JobsResponse
 from coordinator.core.model.reports import HeartbeatRequest
+from shard_coordinator.wire.protocol import DepartedAnswer, IdleOfferAnswer
 
 _DATA_PLANE: Final = (
     Route(
@@ -166,7 +165,7 @@ _DATA_PLANE: Final = (
             replace(BY_EXECUTOR, description="The executor's name.", is_required=True),
             CONSISTENCY,
         ),
-        response=DepartedResponse,
+        response=DepartedAnswer,
         reasons=MISSING,
     ),
     Route(
@@ -214,7 +213,7 @@ _DATA_PLANE: Final = (
         summary="Offer the places of idle shards, and wait up to 2 s until some are needed.",
         leader=LeaderForwarding.REQUIRED,
         body=IdleOfferRequest,
-        response=IdleOfferResponse,
+        response=IdleOfferAnswer,
         reasons=("namespace_not_found", "executor_not_found", *WATCH),
     ),
     Route(

@@ -23,8 +23,6 @@ POOL = views.Pool("europe", prefixes=("eu/",), zones=("eu-west",))
 NAMESPACE_WITH_POOL = views.NamespaceView(
     namespace=NS, kind="open", policy=views.Policy(pools=(POOL,))
 )
-NOT_SENT = {protocol.MissingOwner: {"title", "instance", "leader", "errors"}}
-"""Fields that a record of the kit inherits, with their defaults, and that no node sends for it."""
 
 SAMPLES: dict[str, list[Call[Any]]] = {
     "heartbeat": [

@@ -2,6 +2,9 @@
 
 Responses ignore unknown fields and give optional fields defaults, so that clients and nodes of
 different versions work together. Requests omit default values.
+
+Nodes also send the records whose fields have a `#:` comment. Those comments are the descriptions in
+the OpenAPI document.
 """
 
 from dataclasses import dataclass
@@ -336,9 +339,9 @@ class AcksAnswer(Struct, frozen=True):
 
 
 class IdleOfferAnswer(Struct, frozen=True):
-    """How many of the offered places are needed."""
+    """The places that are needed."""
 
-    end: int
+    end: int  #: Acknowledge so many shards as `idle`, the least recently used first.
 
 
 class JobsAnswer(Struct, frozen=True):
@@ -354,10 +357,10 @@ class JobsAnswer(Struct, frozen=True):
 
 
 class NextOwner(Struct, frozen=True):
-    """The target of a handoff."""
+    """The executor that receives a shard in a handoff."""
 
-    executor: str
-    address: str = ""
+    executor: str  #: Executor name.
+    address: str = ""  #: Where to reach it.
 
 
 class OwnerAnswer(Struct, frozen=True):
@@ -375,12 +378,12 @@ class OwnerAnswer(Struct, frozen=True):
 
 
 class RoutedExecutor(Struct, frozen=True):
-    """An executor's entry in the routing table."""
+    """An executor in the routing table."""
 
-    address: str = ""
-    host: str = ""
-    zone: str = ""
-    status: str = "active"
+    address: str = ""  #: Where to send requests for its shards.
+    host: str = ""  #: The machine it runs on.
+    zone: str = ""  #: Its reported zone.
+    status: str = "active"  #: Only `active` executors receive new shards.
 
 
 class RoutingAnswer(Struct, frozen=True):
@@ -397,19 +400,19 @@ class RoutingAnswer(Struct, frozen=True):
 
 
 class DepartedAnswer(Struct, frozen=True):
-    """The addresses that an executor had before it left or was replaced."""
+    """What a node remembers of an executor that has left or was replaced, but was not evicted."""
 
-    addresses: list[str] = []
+    addresses: list[str] = []  #: The addresses that it had registered, oldest first.
 
 
 # Errors
 
 
 class FieldProblem(Struct, frozen=True):
-    """A validation error in one request field."""
+    """An invalid field or parameter."""
 
-    path: str = ""
-    message: str = ""
+    path: str = ""  #: Name of the field or parameter, such as `policy.lease_ttl_s`.
+    message: str = ""  #: What is wrong with its value.
 
 
 class Problem(Struct, frozen=True):

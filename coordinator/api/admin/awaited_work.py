@@ -5,13 +5,13 @@ from heapq import nsmallest
 from typing import Final
 
 from coordinator.api.schemas.data_plane import SchedulingStatus
-from coordinator.api.schemas.executors import AwaitedWork
 from coordinator.core.model.actions import targets_of
 from coordinator.core.model.reports import RunningWork
 from coordinator.core.model.shard import Shard
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import AwaitedWork
 
 LISTED_MAX: Final = 10
 

@@ -22,7 +22,6 @@ from coordinator.api.http.query import boolean, idempotency_key
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.balance import (
     BalanceResponse,
-    DominantShard,
     ExecutorShare,
     HoldsResponse,
     HoldView,
@@ -39,6 +38,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacity
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively, work_to_read
+from shard_coordinator.views import DominantShard
 
 routes: Final = RouteTable()
 

@@ -5,17 +5,8 @@ from math import ceil
 from typing import Final
 
 from coordinator.api.dispatch.context import AppContext, timestamp
-from coordinator.api.schemas.balance import HoldView, PassView, PauseView, PlannedMove
-from coordinator.api.schemas.plans import (
-    CapacityRow,
-    DecisionView,
-    FleetView,
-    PassRow,
-    PlanExecutorView,
-    PlanResponse,
-    RealisedView,
-    RejectedMove,
-)
+from coordinator.api.schemas.balance import HoldView, PassView
+from coordinator.api.schemas.plans import CapacityRow, PlanExecutorView, PlanResponse
 from coordinator.core import messages
 from coordinator.core.balancing.trackers.decisions import Decision, PassEntry, PlanInputs
 from coordinator.core.balancing.trackers.state import BalancePass
@@ -35,6 +26,15 @@ from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.holds import list_holds, remedy
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import (
+    DecisionView,
+    FleetView,
+    PassRow,
+    PauseView,
+    PlannedMove,
+    RealisedView,
+    RejectedMove,
+)
 
 LISTED_MAX: Final = 100  # Responses truncate lists of moves and shards to this length.
 

@@ -37,8 +37,6 @@ from coordinator.api.schemas.executors import (
     DrainsResponse,
     DrainView,
     ExecutorView,
-    HostView,
-    ZoneView,
 )
 from coordinator.core.commands import (
     Applied,
@@ -53,6 +51,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.leader.plan_worker import run_cooperatively
+from shard_coordinator.views import HostView, ZoneView
 
 routes: Final = RouteTable()
 _NAMED_MAX: Final = 10
@@ -271,16 +270,12 @@ def _respond_target(ctx: RequestContext[Any]) -> web.Response:
     namespace, target = ctx.namespace, _target(ctx)
     drain, cordon = namespace.drains.get(target), namespace.cordons.get(target)
     kind, name = target
-    build = (
-        partial(HostView, host=name) if kind is TargetKind.HOST else partial(ZoneView, zone=name)
-    )
-    view = build(
-        status="draining" if drain else "cordoned" if cordon else "active",
-        drain=drain.id if drain else None,
-        cordon=cordon_view(cordon),
-        executors=[executor.id for executor in namespace.covered(target)],
-    )
-    return ctx.respond(view)
+    status = "draining" if drain else "cordoned" if cordon else "active"
+    drain_id = drain.id if drain else None
+    executors = [executor.id for executor in namespace.covered(target)]
+    if kind is TargetKind.HOST:
+        return ctx.respond(HostView(name, status, drain_id, cordon_view(cordon), executors))
+    return ctx.respond(ZoneView(name, status, drain_id, cordon_view(cordon), executors))
 
 
 async def _find_drain(ctx: RequestContext[Any], drain_id: str) -> DrainView:

@@ -9,7 +9,7 @@ from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import submit_command
 from coordinator.api.dispatch.context import AppContext, RequestContext
 from coordinator.api.http.problems import refused
-from coordinator.api.schemas.epochs import EpochFloorRequest, EpochFloorResponse
+from coordinator.api.schemas.epochs import EpochFloorRequest
 from coordinator.core.commands import (
     AbortHandoffs,
     Applied,
@@ -20,6 +20,7 @@ from coordinator.core.commands import (
 from coordinator.core.model.types import Claim
 from coordinator.core.moves.decisions.deadlines import CLAIMS_MAX
 from coordinator.core.state.claims import clock_epoch
+from shard_coordinator.views import EpochFloor
 
 routes: Final = RouteTable()
 
@@ -27,7 +28,7 @@ routes: Final = RouteTable()
 @routes.action(
     "/v1/cluster/epoch-floor",
     "cluster.raise_epoch_floor",
-    EpochFloorResponse,
+    EpochFloor,
     errors=("namespace_not_found",),
     extra_timeout_s=60.0,
 )
@@ -40,7 +41,7 @@ async def raise_epoch_floor(ctx: RequestContext[EpochFloorRequest]) -> web.Respo
 
     async def respond(_: Applied) -> web.Response:
         count = await reissue_epochs(app, above)
-        response = EpochFloorResponse(
+        response = EpochFloor(
             next_epoch=app.store.state.next_epoch,
             shards=count,
             clock_epoch=clock_epoch(app.clock.wall_ms()),

@@ -19,13 +19,7 @@ from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError
 from coordinator.api.http.slices import collect_in_slices
 from coordinator.api.schemas.data_plane import SchedulingStatus
-from coordinator.api.schemas.executors import (
-    CordonView,
-    EvictRequest,
-    ExecutorsResponse,
-    ExecutorView,
-    ReturningExecutor,
-)
+from coordinator.api.schemas.executors import EvictRequest, ExecutorsResponse, ExecutorView
 from coordinator.core.commands import Applied, EvictExecutor
 from coordinator.core.model.actions import Cordon
 from coordinator.core.model.shard import ShardState
@@ -36,6 +30,7 @@ from coordinator.core.queries.unclean_ends import restart_times
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import CordonView, ReturningExecutor
 
 routes: Final = RouteTable()
 NO_EXECUTOR: Final = ("executor_not_found",)

@@ -5,12 +5,13 @@ from collections.abc import Iterable
 from msgspec.structs import asdict, replace
 
 from coordinator.api.dispatch.context import timestamp
-from coordinator.api.schemas.jobs import JobRunView, JobShardView, JobSummary, JobView
+from coordinator.api.schemas.jobs import JobShardView, JobSummary, JobView
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.queries.jobs import JobStatus, JobTotals, job_statuses
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Request, RunState
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import JobRunView
 
 
 def jobs_of_shard(

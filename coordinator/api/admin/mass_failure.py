@@ -11,10 +11,10 @@ from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import NS
 from coordinator.api.http.problems import refused
 from coordinator.api.schemas.actions import ReasonRequest
-from coordinator.api.schemas.namespaces import AlarmView, MassFailureView
 from coordinator.core.commands import Refused
 from coordinator.core.ownership.decisions.mass_failure import proceed_command
 from coordinator.core.state.namespace import NamespaceState
+from shard_coordinator.views import AlarmView, MassFailureView
 
 routes: Final = RouteTable()
 

@@ -11,7 +11,7 @@ from coordinator.api.admin.submit import action_fields, submit_command
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import FORCE, MISSING, NS
 from coordinator.api.dispatch.route import Parameter
-from coordinator.api.http.problems import ApiError, FieldError, invalid
+from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import boolean
 from coordinator.api.schemas.namespaces import (
     NamespaceRequest,
@@ -33,6 +33,7 @@ from coordinator.core.queries.pools import placement_warnings
 from coordinator.core.rules.admin import policy_differences
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store import added_fields
+from shard_coordinator.wire.protocol import FieldProblem
 
 routes: Final = RouteTable()
 _SKIPPED_CHARACTERS_MAX: Final = 500
@@ -174,7 +175,7 @@ def check_size(kind: NamespaceKind, shard_count: int | None) -> None:
 
 def check_policy(policy: Policy) -> None:
     """Raise `invalid` if fields of the policy contradict each other."""
-    errors = tuple(FieldError(f"policy.{path}", text) for path, text in contradictions(policy))
+    errors = tuple(FieldProblem(f"policy.{path}", text) for path, text in contradictions(policy))
     if errors:
         raise ApiError("invalid", f"{errors[0].path}: {errors[0].message}", errors=errors)
 

@@ -27,11 +27,9 @@ from coordinator.api.schemas.plans import (
     CapacityResponse,
     CapacityRow,
     DecisionResponse,
-    HistoryResponse,
     PlanResponse,
     WhatIfRequest,
     WhatIfResponse,
-    ZoneLossView,
 )
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.balancing.decisions.capacity import simulation_options, update_capacity
@@ -70,6 +68,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.in_flight import has_balancing_moves
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
+from shard_coordinator.views import HistoryView, ZoneLossView
 
 routes: Final = RouteTable()
 
@@ -259,13 +258,13 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
 
 
 @routes.read(
-    f"{NS}/balance/history", "outlook.history", HistoryResponse, leader=LeaderForwarding.REQUIRED
+    f"{NS}/balance/history", "outlook.history", HistoryView, leader=LeaderForwarding.REQUIRED
 )
 async def show_history(ctx: RequestContext[None]) -> web.Response:
     """List the current leader's passes and decisions."""
     namespace, soft = leader_view(ctx)
     decisions = soft.balancer.decisions
-    response = HistoryResponse(
+    response = HistoryView(
         passes=[pass_row(entry) for entry in reversed(decisions.history)],
         decisions=[decision_view(decision) for decision in decisions.all()],
     )

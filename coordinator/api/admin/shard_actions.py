@@ -26,7 +26,6 @@ from coordinator.api.http.problems import ApiError
 from coordinator.api.schemas.actions import ReasonRequest
 from coordinator.api.schemas.shards import (
     DeclareRequest,
-    DeclareResponse,
     MoveRequest,
     ParkRequest,
     PinRequest,
@@ -47,6 +46,7 @@ from coordinator.core.model.shard import Fate, ShardState
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.queries.commands import fill_commands
 from coordinator.core.state.namespace import NamespaceState
+from shard_coordinator.views import DeclareAnswer
 
 routes: Final = RouteTable()
 _shard_action = partial(routes.action, response=ShardView, statuses=(200, 202), errors=NO_SHARD)
@@ -59,7 +59,7 @@ _CREATE_ADVICE: Final = (
 @routes.action(
     f"{NS}/shards",
     "shard_orders.declare",
-    DeclareResponse,
+    DeclareAnswer,
     statuses=(200, 201),
     errors=(*NO_SHARD, "quota_exceeded"),
     body_bytes_max=LIST_BYTES,
@@ -75,7 +75,7 @@ async def declare(ctx: RequestContext[DeclareRequest]) -> web.Response:
 
     def respond(applied: Applied) -> web.Response:
         existing, cursor = len(keys) - applied.count, ctx.app.cursor_of(ctx.namespace)
-        response = DeclareResponse(created=applied.count, existing=existing, cursor=cursor)
+        response = DeclareAnswer(created=applied.count, existing=existing, cursor=cursor)
         return ctx.respond(response, 201 if applied.created else 200)
 
     async def preview() -> PredictedEffect:

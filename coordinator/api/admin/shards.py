@@ -23,14 +23,7 @@ from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http import page_tokens
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import optional_instant_ms
-from coordinator.api.schemas.shards import (
-    PastOwner,
-    RejectedExecutor,
-    ShardErrorView,
-    ShardsResponse,
-    ShardView,
-    StrikeView,
-)
+from coordinator.api.schemas.shards import ShardErrorView, ShardsResponse, ShardView
 from coordinator.core.model.ownership_history import OwnerAtTime
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
@@ -38,6 +31,7 @@ from coordinator.core.queries.failures import error_pattern, last_error, shown_n
 from coordinator.core.queries.shard_health import Health, health_of
 from coordinator.core.queries.status import shard_stats
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import NotThere, ShardThen, Strike
 
 routes: Final = RouteTable()
 NO_SHARD: Final = ("shard_not_found",)
@@ -101,7 +95,7 @@ async def show_shard(ctx: RequestContext[None]) -> web.Response:
             why_here=explanation.here,
             why_no_move=explanation.stays,
             why_not_there=[
-                RejectedExecutor(executor=other.executor, rule=other.rule.value, why=other.words)
+                NotThere(executor=other.executor, rule=other.rule.value, why=other.words)
                 for other in explanation.elsewhere
             ],
             decision=explanation.decision,
@@ -153,7 +147,7 @@ def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) 
         parked=shown_note(shard.note) if shard.fate is Fate.PARKED else None,
         parked_until=_optional_timestamp(namespace.park_ends.get(shard.key)),
         strikes=[
-            StrikeView(kind=strike.kind, executor=strike.executor, at=timestamp(strike.at_ms))
+            Strike(kind=strike.kind, executor=strike.executor, at=timestamp(strike.at_ms))
             for strike in shard.strikes
         ],
         retiring=shard.fate is Fate.RETIRED,
@@ -181,7 +175,7 @@ def _error_view(soft: SoftState, shard: Shard, at_ms: int) -> ShardErrorView | N
     )
 
 
-def _past_owner_view(owner: OwnerAtTime, at_ms: int) -> PastOwner:
+def _past_owner_view(owner: OwnerAtTime, at_ms: int) -> ShardThen:
     since, until = _optional_timestamp(owner.since_ms), _optional_timestamp(owner.until_ms)
     known_from = _optional_timestamp(owner.known_from_ms)
     period = f"from {since} until {until or 'now'}"
@@ -191,7 +185,7 @@ def _past_owner_view(owner: OwnerAtTime, at_ms: int) -> PastOwner:
         summary = f"it was unassigned {period}"
     else:
         summary = f"{owner.executor} owned it under epoch {owner.epoch}, {period}"
-    return PastOwner(
+    return ShardThen(
         at=timestamp(at_ms),
         known=owner.is_known,
         executor=owner.executor,

@@ -1,9 +1,9 @@
 """Builds the view of a web worker's requests."""
 
-from coordinator.api.schemas.executors import TrafficView
 from coordinator.core.queries.traffic import hosts_of
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import TrafficView
 
 
 def traffic_view(namespace: NamespaceState, soft: SoftState, executor: str) -> TrafficView | None:

@@ -22,7 +22,7 @@ from coordinator.api.http.body_limits import RequestBudget
 from coordinator.api.http.cors import cors_headers, preflight
 from coordinator.api.http.dry_run_body import asks_for_dry_run
 from coordinator.api.http.forward import HOP_HEADER
-from coordinator.api.http.problems import PROBLEM_TYPE, ApiError, FieldError, invalid
+from coordinator.api.http.problems import PROBLEM_TYPE, ApiError, invalid
 from coordinator.api.http.query import boolean, idempotency_key, wait_s
 from coordinator.api.http.request_ids import HEADER as ID_HEADER
 from coordinator.api.http.request_ids import RequestIds
@@ -34,6 +34,7 @@ from coordinator.consensus import (
     ProbeTimeout,
     TooLarge,
 )
+from shard_coordinator.wire.protocol import FieldProblem
 
 log = logs.LimitedLogger("coordinator.api", logs.RATE_LIMITER)
 
@@ -380,16 +381,16 @@ def _check_query(request: web.Request, known: Mapping[str, Parameter]) -> None:
     Ignoring a misspelled `dry_run` would perform the action.
     """
     query = request.query
-    errors: list[FieldError] = []
+    errors: list[FieldProblem] = []
     for name, text in query.items():
         parameter = known.get(name)
         error = (
             "is not a parameter of this route" if parameter is None else parameter.error_for(text)
         )
         if error:
-            errors.append(FieldError(name[:100], error))
+            errors.append(FieldProblem(name[:100], error))
     if not errors and len(query) != len(set(query)):
-        errors = [FieldError("query", "contains the same parameter twice")]
+        errors = [FieldProblem("query", "contains the same parameter twice")]
     if errors:
         raise ApiError("invalid", f"{errors[0].path}: {errors[0].message}", errors=tuple(errors))
 

@@ -5,7 +5,8 @@ from aiohttp import web
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.handlers.executor_access import check_host_scope
 from coordinator.api.http.problems import ApiError
-from coordinator.api.schemas.data_plane import IdleOfferRequest, IdleOfferResponse
+from coordinator.api.schemas.data_plane import IdleOfferRequest
+from shard_coordinator.wire.protocol import IdleOfferAnswer
 
 
 async def offer(ctx: RequestContext[IdleOfferRequest]) -> web.Response:
@@ -21,4 +22,4 @@ async def offer(ctx: RequestContext[IdleOfferRequest]) -> web.Response:
         count = await ctx.app.leader.idle_offers.offer(
             ctx.namespace_name, ctx.executor, body.count, body.idle_s
         )
-    return ctx.respond(IdleOfferResponse(end=count))
+    return ctx.respond(IdleOfferAnswer(end=count))

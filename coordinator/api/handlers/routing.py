@@ -18,9 +18,7 @@ from coordinator.api.http.problems import ApiError, invalid, refused
 from coordinator.api.http.query import boolean, parse_seconds
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
 from coordinator.api.schemas.data_plane import (
-    DepartedResponse,
     MissingOwner,
-    NextOwner,
     OwnerResponse,
     OwnersRequest,
     OwnersResponse,
@@ -32,6 +30,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
 from coordinator.core.state.routing import is_routable
 from coordinator.store.watches import ROUTES
+from shard_coordinator.wire.protocol import DepartedAnswer, NextOwner
 
 OWNER_WAIT_S: Final = 2.0
 """How long a lookup waits for a shard to be assigned, which normally takes milliseconds."""
@@ -248,7 +247,7 @@ async def departed(ctx: RequestContext[None]) -> web.Response:
     if not executor:
         raise invalid("executor", "is missing")
     addresses = [address for name, address in namespace.departed if name == executor]
-    return ctx.respond_read(DepartedResponse(addresses=addresses), namespace)
+    return ctx.respond_read(DepartedAnswer(addresses=addresses), namespace)
 
 
 def catch_up(cursor: Cursor) -> Defer:

@@ -9,6 +9,7 @@ import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
 from coordinator.core.commands import Refused
+from shard_coordinator.wire.protocol import FieldProblem
 
 PROBLEM_TYPE: Final = "application/problem+json"
 
@@ -221,13 +222,6 @@ PROBLEMS: Final[Mapping[str, ProblemKind]] = {
 }
 
 
-class FieldError(Struct, frozen=True):
-    """An invalid field or parameter."""
-
-    path: str  #: Name of the field or parameter, such as `policy.lease_ttl_s`.
-    message: str  #: What is wrong with its value.
-
-
 class Problem(Struct, frozen=True, kw_only=True, omit_defaults=True):
     """An error response (RFC 9457)."""
 
@@ -242,7 +236,7 @@ class Problem(Struct, frozen=True, kw_only=True, omit_defaults=True):
     from a lookup: `operator` or `automatic`."""
     leader: str | UnsetType = UNSET  #: API URL of the leader, if known.
     retry_after_s: float | UnsetType = UNSET  #: Seconds to wait, if a retry can succeed.
-    errors: tuple[FieldError, ...] = ()  #: The invalid fields, for the reason `invalid`.
+    errors: tuple[FieldProblem, ...] = ()  #: The invalid fields, for the reason `invalid`.
 
 
 class ApiError(Exception):
@@ -255,7 +249,7 @@ class ApiError(Exception):
         *,
         cause: str = "",
         retry_after_s: float | None = None,
-        errors: tuple[FieldError, ...] = (),
+        errors: tuple[FieldProblem, ...] = (),
         headers: Mapping[str, str] | None = None,
         close_connection: bool = False,
     ) -> None:
@@ -286,7 +280,7 @@ class ApiError(Exception):
                 leader=leader or UNSET,
                 retry_after_s=UNSET if self.retry_after_s is None else self.retry_after_s,
                 errors=tuple(
-                    FieldError(_as_utf8(e.path), _as_utf8(e.message)) for e in self.errors
+                    FieldProblem(_as_utf8(e.path), _as_utf8(e.message)) for e in self.errors
                 ),
             )
         )
@@ -299,7 +293,7 @@ def _as_utf8(text: str) -> str:
 
 def invalid(path: str, message: str) -> ApiError:
     """Build the error for one invalid field or parameter."""
-    return ApiError("invalid", f"{path}: {message}", errors=(FieldError(path, message),))
+    return ApiError("invalid", f"{path}: {message}", errors=(FieldProblem(path, message),))
 
 
 def refused(outcome: Refused) -> ApiError:

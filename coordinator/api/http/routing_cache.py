@@ -17,12 +17,13 @@ from typing import Final, NamedTuple
 
 from coordinator.api.http.encoding import JSON, MSGPACK, ChunkedEncoder, encode
 from coordinator.api.http.pacer import ResponsePacer, size_class
-from coordinator.api.schemas.data_plane import RoutedExecutor, RoutingResponse
+from coordinator.api.schemas.data_plane import RoutingResponse
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.routing import DeltaSlices, RoutingRows, changes_after, snapshot_slices
 from coordinator.core.state_machine import NAMESPACES_MAX
 from shard_coordinator._support.tasks import shielded
+from shard_coordinator.wire.protocol import RoutedExecutor
 
 COMPRESS_FROM_BYTES: Final = 1024
 """Only bodies above this size are compressed. For smaller ones it saves less than a packet."""

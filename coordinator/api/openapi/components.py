@@ -11,16 +11,19 @@ from typing import Any, Final, get_args, get_type_hints
 
 import msgspec
 
+from coordinator.api.openapi.kit_records import ENUMERATIONS, is_kit_record, require_every_field
 from coordinator.config.policy import POLICY_DESCRIPTIONS
 
 _PUBLISHED_NAMES: Final = {
     "CordonRequest": "OrderRequest",
+    "EpochFloor": "EpochFloorAnswer",
     "ExecutorView": "ExecutorRecord",
+    "FieldProblem": "FieldError",
     "HeadroomView": "RoomView",
+    "HistoryView": "HistoryAnswer",
     "ParkRequest": "ReasonRequest",
-    "PastOwner": "ShardThen",
     "PlanExecutorView": "SeatView",
-    "RejectedExecutor": "NotThere",
+    "Strike": "StrikeView",
 }
 """Schema names that differ from their class names. Generated clients name their types after the
 schemas, so a renamed class must be listed here."""
@@ -50,11 +53,16 @@ def schema_ref(class_name: str) -> dict[str, str]:
 
 def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
     """Return the schemas of the given bodies and their nested types, by published name."""
-    _, schemas = msgspec.json.schema_components(requests | responses, ref_template="{name}")
+    types = [*ENUMERATIONS.values(), *requests, *responses]
+    references, schemas = msgspec.json.schema_components(types, ref_template="{name}")
+    for (record, field), values in zip(ENUMERATIONS, references, strict=False):
+        schemas[record.__name__]["properties"][field] = values
     request_records = set(_nested_records(requests))
     for record in request_records.union(_nested_records(responses)):
         properties = schemas[record.__name__]["properties"]
         descriptions = _field_descriptions(record)
+        if is_kit_record(record):
+            require_every_field(schemas[record.__name__])
         if record in request_records:
             for name in properties.keys() - schemas[record.__name__].get("required", ()):
                 properties[name] = _allow_null(properties[name])

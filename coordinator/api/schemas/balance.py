@@ -7,6 +7,7 @@ from msgspec import Struct
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.core.model.policy import BalancerMode
 from coordinator.core.queries.conditions.model import Severity
+from shard_coordinator.views import DominantShard, PauseView, PlannedMove
 
 
 class PauseRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -14,15 +15,6 @@ class PauseRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     reason: Reason = ""
     expires_in_s: Lifetime | None = None  #: Resume after this many seconds.
-
-
-class PauseView(Struct, frozen=True, kw_only=True):
-    """An active balancer pause."""
-
-    reason: str  #: The operator's reason.
-    by: str  #: Who paused the balancer.
-    since: str  #: When the pause began.
-    until: str | None  #: When it expires; null if it does not.
 
 
 class ExecutorShare(Struct, frozen=True, kw_only=True):
@@ -35,30 +27,6 @@ class ExecutorShare(Struct, frozen=True, kw_only=True):
     has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
     shards: int  #: Number of shards it owns.
     next_shards: int  #: Number of shards in `load`, where a moving one counts at its next owner.
-
-
-class DominantShard(Struct, frozen=True, kw_only=True):
-    """A shard whose load alone exceeds an executor's fair share."""
-
-    key: str  #: Shard key.
-    load: float  #: Smoothed load.
-
-
-class PlannedMove(Struct, frozen=True, kw_only=True):
-    """A move chosen by the planner."""
-
-    key: str  #: Shard key.
-    source: str  #: The executor that releases the shard.
-    target: str  #: The executor that receives it.
-    load: float  #: The shard's load.
-    reason: str  #: The planner's code for the kind of move.
-    gain: float  #: Reduction in imbalance. In a swap, the heavier shard has the gain of both.
-    source_before: float  #: Utilisation of the source before the move.
-    source_after: float  #: Utilisation of the source after the move.
-    target_before: float  #: Utilisation of the target before the move.
-    target_after: float  #: Utilisation of the target after the move.
-    swap_with: str | None  #: In a swap, the shard that moves the other way.
-    why: str  #: Explanation of the move.
 
 
 class PassView(Struct, frozen=True, kw_only=True):

@@ -4,7 +4,7 @@ from typing import Annotated, Literal
 
 from msgspec import Meta, Struct
 
-from coordinator.api.schemas.namespaces import AlarmView
+from shard_coordinator.views import AlarmView, NodeView
 
 NodeName = Annotated[str, Meta(min_length=1, max_length=63)]
 
@@ -22,21 +22,6 @@ class MemberRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     raft: Annotated[str, Meta(min_length=1, max_length=261)] | None = None
     """Raft address as `host:port`. Required for a new member."""
     api: Annotated[str, Meta(min_length=1, max_length=512)]  #: API URL.
-
-
-class NodeView(Struct, frozen=True, kw_only=True):
-    """A cluster member, as seen by the responding node."""
-
-    node: str  #: Node name.
-    role: str  #: `leader`, `follower`, `candidate`, `learner`, `quarantined`, or `unknown`.
-    address: str  #: Raft address.
-    api: str | None  #: API URL, if known.
-    is_reachable: bool  #: Whether the responding node is connected to it.
-    last_heard_age_s: float | None  #: Seconds since its last message.
-    match_index: int | None  #: The last log index known to be replicated on it.
-    formats: tuple[int, int] | None  #: Oldest and newest log format it reads; null if disconnected.
-    has_same_state: bool | None
-    """Whether its state recently equaled the responding node's; null if they were not compared."""
 
 
 class ClusterResponse(Struct, frozen=True, kw_only=True):

@@ -12,6 +12,7 @@ from coordinator.core.model.reports import (
     ShardKey,
 )
 from coordinator.core.model.shard import ParkCause
+from shard_coordinator.wire.protocol import NextOwner, RoutedExecutor
 
 ExecutorName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$(?!\n)")]
 SchedulingStatus = Literal["active", "cordoned", "draining", "drained"]
@@ -181,12 +182,6 @@ class IdleOfferRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """For how many seconds the least recently used of them have been unused."""
 
 
-class IdleOfferResponse(Struct, frozen=True, kw_only=True):
-    """The places that are needed."""
-
-    end: int  #: Acknowledge so many shards as `idle`, the least recently used first.
-
-
 class CursorResponse(Struct, frozen=True, kw_only=True):
     """Confirmation of a change."""
 
@@ -195,13 +190,6 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
     repeat_failed_stops: bool | UnsetType = UNSET
     """True if `failed_stops` got no events. Send them later."""
-
-
-class NextOwner(Struct, frozen=True, kw_only=True):
-    """The executor that receives a shard in a handoff."""
-
-    executor: str  #: Executor name.
-    address: str  #: Where to reach it.
 
 
 class OwnerResponse(Struct, frozen=True, kw_only=True):
@@ -244,15 +232,6 @@ class OwnersResponse(Struct, frozen=True, kw_only=True):
     missing: list[MissingOwner]  #: The other shards, each with the reason.
 
 
-class RoutedExecutor(Struct, frozen=True, kw_only=True):
-    """An executor in the routing table."""
-
-    address: str  #: Where to send requests for its shards.
-    host: str  #: The machine it runs on.
-    zone: str  #: Its reported zone.
-    status: SchedulingStatus  #: Only `active` executors receive new shards.
-
-
 class RoutingResponse(Struct, frozen=True, kw_only=True):
     """The routing table, or its changes since a cursor."""
 
@@ -264,9 +243,3 @@ class RoutingResponse(Struct, frozen=True, kw_only=True):
     parked: list[str]  #: Keys of parked shards.
     park_causes: dict[str, ParkCause]  #: Who has parked each of those.
     removed: list[str]  #: In a delta, the keys that no longer have an owner.
-
-
-class DepartedResponse(Struct, frozen=True, kw_only=True):
-    """What a node remembers of an executor that has left or was replaced, but was not evicted."""
-
-    addresses: list[str]  #: The addresses that it had registered, oldest first.

@@ -13,11 +13,3 @@ class EpochFloorRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields
 
     above: Annotated[int, Meta(ge=0, le=EPOCH_MAX)]  #: The highest epoch that any store has seen.
     reason: Reason = ""
-
-
-class EpochFloorResponse(Struct, frozen=True, kw_only=True):
-    """The result of raising the epoch floor."""
-
-    next_epoch: int  #: The epoch of the next assignment.
-    shards: int  #: Number of shards that this request gave a new epoch.
-    clock_epoch: int  #: The first epoch of a cluster founded now, by the leader's clock.

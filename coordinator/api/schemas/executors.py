@@ -8,6 +8,13 @@ from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.core.model.reports import IncarnationId, ProcessSignals
 from coordinator.core.queries.drains import Result
+from shard_coordinator.views import (
+    AwaitedWork,
+    BlockedShard,
+    CordonView,
+    ReturningExecutor,
+    TrafficView,
+)
 
 
 class CordonRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -32,43 +39,6 @@ class EvictRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
     force: bool = False  #: Skip the lease wait. If the process still runs, shards get two owners.
     incarnation: IncarnationId | None = None
     """The incarnation to evict, by default the current one. Returns 409 if it was replaced."""
-
-
-class CordonView(Struct, frozen=True, kw_only=True):
-    """A cordon: the target keeps its shards but receives no new ones."""
-
-    target: str  #: `executor/NAME`, `host/NAME` or `zone/NAME`.
-    reason: str  #: The operator's reason.
-    by: str  #: Who set the cordon.
-    since: str  #: When the cordon was set.
-    until: str | None  #: When it expires; null if it does not.
-
-
-class AwaitedWork(Struct, frozen=True, kw_only=True):
-    """Running work, such as requests or jobs, that a move or a drain waits for."""
-
-    executor: str  #: The executor that runs it.
-    key: str | None  #: Its shard; null if it has none, like the requests of sticky sessions.
-    count: int  #: Number of requests or jobs.
-    oldest_s: float  #: How long the oldest has run.
-    what: str  #: The executor's description of the oldest, such as `POST /jobs/7`.
-    left_s: float | None  #: Seconds until the executor interrupts it; null if it does not.
-
-
-class TrafficView(Struct, frozen=True, kw_only=True):
-    """A web worker's requests. Totals count from the start of its process."""
-
-    local: int  #: Keyed requests that it received and ran itself.
-    forwarded: int  #: Keyed requests that it received and passed on.
-    errors: dict[str, int]  #: The error responses that it produced, by cause.
-    wait_s: float  #: The time that requests spent waiting for a shard.
-    local_per_s: float | None  #: The rate in the last 10 to 20 s; null before the second report.
-    forwarded_per_s: float | None  #: Likewise.
-    errors_per_s: float | None  #: Likewise.
-    keys: int  #: Keys in memory.
-    unsaved_s: float  #: The age of its oldest unsaved change.
-    cannot_reach: list[str]  #: Hosts with running workers from which it gets no response.
-    unreachable_from: list[str]  #: Hosts with workers that get no response from it.
 
 
 class ExecutorView(Struct, frozen=True, kw_only=True):
@@ -119,51 +89,11 @@ class ExecutorView(Struct, frozen=True, kw_only=True):
     warning: str | UnsetType = UNSET  #: The risk of a forced eviction, in the response to one.
 
 
-class ReturningExecutor(Struct, frozen=True, kw_only=True):
-    """An executor that is restarting. Its shards are reserved for it."""
-
-    executor: str  #: Executor name.
-    host: str  #: The machine it ran on.
-    version: str  #: The software version it ran.
-    shards: int  #: Number of reserved shards.
-    since: str  #: When it left.
-    window_s: float  #: Length of the reservation in seconds. A new leader restarts the timer.
-
-
 class ExecutorsResponse(Struct, frozen=True, kw_only=True):
     """The executors of a namespace, sorted by name."""
 
     executors: list[ExecutorView]  #: Registered executors.
     returning: list[ReturningExecutor]  #: Restarting executors; empty with a `status` filter.
-
-
-class HostView(Struct, frozen=True, kw_only=True):
-    """A host and its executors."""
-
-    host: str  #: Host name.
-    status: Literal["active", "cordoned", "draining"]  #: Only `active` hosts receive shards.
-    drain: str | None  #: ID of the host's drain.
-    cordon: CordonView | None  #: The host's cordon.
-    executors: list[str]  #: Names of the executors on it.
-
-
-class ZoneView(Struct, frozen=True, kw_only=True):
-    """A zone and its executors."""
-
-    zone: str  #: Zone name.
-    status: Literal["active", "cordoned", "draining"]  #: Only `active` zones receive shards.
-    drain: str | None  #: ID of the zone's drain.
-    cordon: CordonView | None  #: The zone's cordon.
-    executors: list[str]  #: Names of the executors in it.
-
-
-class BlockedShard(Struct, frozen=True, kw_only=True):
-    """A shard that a drain cannot move."""
-
-    key: str  #: Shard key.
-    reason: str
-    """`pinned`, `release_overdue`, `no_target`, `not_listed` if no target's list of keys has it, or
-    `no_room` under a pool or ceiling."""
 
 
 DrainState = Literal["draining", "blocked", "drained"]

@@ -126,17 +126,3 @@ class JobList(Struct, frozen=True, kw_only=True):
     """The scheduled jobs of a namespace."""
 
     jobs: list[JobSummary]  #: Sorted by name.
-
-
-class JobRunView(Struct, frozen=True, kw_only=True):
-    """A requested run of a shard's job."""
-
-    id: str  #: Identifies the request. Several requests may share one run.
-    job: str  #: The job's name.
-    key: str  #: Shard key.
-    state: RunState  #: `succeeded`, `failed` and `lost` are final.
-    requested_at: str  #: When the leader accepted the request.
-    executor: str | None  #: The executor that last received it.
-    due: str | None  #: The due time that the function received.
-    duration_s: float | None  #: How long it ran until it succeeded or failed.
-    error: str | None  #: Why it failed or was lost.

@@ -1,13 +1,12 @@
 """Schemas for namespaces and their alarms."""
 
-from typing import Literal
-
 from msgspec import Struct
 
 from coordinator.api.schemas.actions import Reason
 from coordinator.config.policy import PolicyFields
 from coordinator.core.model.policy import Policy, ShardCount
 from coordinator.core.model.types import NamespaceKind
+from shard_coordinator.views import AlarmView
 
 
 class NamespaceRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -23,15 +22,6 @@ class PolicyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
 
     policy: PolicyFields  #: The fields to change. Omitted fields keep their values.
     reason: Reason = ""
-
-
-class AlarmView(Struct, frozen=True, kw_only=True):
-    """A condition that needs an operator's attention."""
-
-    namespace: str  #: Namespace name.
-    alarm: Literal["mass_failure"]  #: The kind of alarm.
-    state: str  #: `holding` while failover is paused, then `proceeded`.
-    since: str  #: When the alarm was raised.
 
 
 class NamespaceView(Struct, frozen=True, kw_only=True):
@@ -54,19 +44,3 @@ class NamespacesResponse(Struct, frozen=True, kw_only=True):
     """A list of namespaces."""
 
     namespaces: list[NamespaceView]  #: The namespaces that the caller may see, sorted by name.
-
-
-class MassFailureView(Struct, frozen=True, kw_only=True):
-    """Whether failover is paused because many executors became unresponsive at once."""
-
-    namespace: str  #: Namespace name.
-    state: Literal["none", "holding", "proceeded"]
-    """`holding`: failover is paused. `proceeded`: the unresponsive executors were given up."""
-    since: str | None  #: When the alarm was raised.
-    silent: int  #: Number of unresponsive executors at that time.
-    total: int  #: Number of executors at that time, or now if there is no alarm.
-    executors: list[str]  #: Up to 100 of the unresponsive executors, sorted by name.
-    proceeded_at: str | None  #: When failover resumed.
-    by: str  #: Who resumed failover.
-    reason: str  #: The reason given for resuming failover.
-    given_up: int  #: Number of given-up executors. Their shards move when their leases expire.

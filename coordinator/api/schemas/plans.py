@@ -4,9 +4,9 @@ from typing import Annotated, Final, Literal
 
 from msgspec import Meta, Struct
 
-from coordinator.api.schemas.balance import PlannedMove
 from coordinator.api.schemas.data_plane import ExecutorName
 from coordinator.config.policy import BalancerFields
+from shard_coordinator.views import DecisionView, FleetView, PlannedMove, RejectedMove, ZoneLossView
 
 SIMULATED_EXECUTORS_MAX: Final = 10_000
 Names = Annotated[list[ExecutorName], Meta(max_length=1_000)]
@@ -26,30 +26,6 @@ class WhatIfRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     without_hosts: Names = []  #: Remove every executor on these hosts.
     without_executors: Names = []  #: Remove these executors.
     policy: BalancerChange = BalancerChange()  #: Settings to try.
-
-
-class FleetView(Struct, frozen=True, kw_only=True):
-    """A summary of executor utilisation."""
-
-    executors: int  #: Number of executors.
-    hottest: float  #: Highest executor utilisation.
-    hottest_executor: str  #: The executor with the highest utilisation.
-    mean: float  #: Mean utilisation.
-    coldest: float  #: Lowest executor utilisation.
-    coldest_executor: str  #: The executor with the lowest utilisation.
-    spread: float  #: Standard deviation of executor utilisation, divided by the mean.
-
-
-class RejectedMove(Struct, frozen=True, kw_only=True):
-    """A move that the planner considered and rejected."""
-
-    key: str  #: Shard key.
-    source: str  #: The shard's owner.
-    target: str  #: The executor that would have received it.
-    load: float  #: The shard's load.
-    rule: str  #: The rule that prevents the move.
-    why: str  #: Explanation of `rule`.
-    worth: float  #: Gain per cost, as a multiple of the minimum that a move needs.
 
 
 class PlanResponse(Struct, frozen=True, kw_only=True):
@@ -103,17 +79,6 @@ class CapacityRow(Struct, frozen=True, kw_only=True):
     """False if shards would wait. Otherwise whether `planned` is at most `high_mark`, or null."""
 
 
-class ZoneLossView(Struct, frozen=True, kw_only=True):
-    """The simulated loss of the zone with the most capacity."""
-
-    zone: str  #: The zone.
-    executors: int  #: Number of its executors.
-    unplaced: int  #: Number of shards that no remaining executor could take.
-    hottest: float  #: Highest utilisation after failover and balancing.
-    mark: float | None  #: `high_mark`, or else 1 if capacity is declared.
-    survives: bool  #: Whether every shard would run, and `hottest` is within `mark` if that is set.
-
-
 class CapacityResponse(Struct, frozen=True, kw_only=True):
     """An estimate of how many executors the current load needs."""
 
@@ -135,54 +100,6 @@ class CapacityResponse(Struct, frozen=True, kw_only=True):
     unmeasured_ratio: float  #: Fraction of shards whose load is unknown or stale.
     table: list[CapacityRow]  #: One row per simulated fleet size.
     zone_loss: ZoneLossView | None  #: Null if no executor reports a zone.
-
-
-class RealisedView(Struct, frozen=True, kw_only=True):
-    """The measured result of a decision. For a dry run, the result it would have had."""
-
-    at: str  #: When the result was measured.
-    spread: float  #: Standard deviation of executor utilisation, divided by the mean.
-    hottest: float  #: Highest executor utilisation.
-    hottest_executor: str  #: The executor with the highest utilisation.
-    moved_load: float  #: Measured load of the moved shards.
-
-
-class DecisionView(Struct, frozen=True, kw_only=True):
-    """A balancing pass that planned moves."""
-
-    id: str  #: Decision ID.
-    at: str  #: When the pass ran.
-    dry_run: bool  #: Whether the balancer was in dry-run mode and moved nothing.
-    moves: int  #: Number of moves.
-    moved_load: float  #: Total load of the planned moves.
-    stopped: str  #: Why planning ended.
-    spread_before: float  #: Spread before the moves.
-    spread_predicted: float  #: Predicted spread after the moves.
-    hottest_before: float  #: Highest utilisation before the moves.
-    hottest_predicted: float  #: Predicted highest utilisation after the moves.
-    effect: Literal["pending", "measured"]  #: Whether the result has been measured yet.
-    realised: RealisedView | None  #: The measured result.
-    repeats: int  #: Number of later dry-run passes that produced the same plan.
-
-
-class PassRow(Struct, frozen=True, kw_only=True):
-    """One or more consecutive balancing passes with the same outcome."""
-
-    first_at: str  #: When the first pass ran.
-    last_at: str  #: When the last pass ran.
-    count: int  #: Number of passes.
-    outcome: str  #: Why they ended or were skipped.
-    why: str  #: Explanation of `outcome`.
-    moves: int  #: Number of planned moves.
-    decision: str | None  #: Decision ID, if moves were planned.
-    blocked: str | None  #: Why the busiest executor could not shed load, if it needed to.
-
-
-class HistoryResponse(Struct, frozen=True, kw_only=True):
-    """Balancer activity in the current leader's term."""
-
-    passes: list[PassRow]  #: Recent passes, newest first.
-    decisions: list[DecisionView]  #: Recent decisions, newest first.
 
 
 class PlanExecutorView(Struct, frozen=True, kw_only=True):

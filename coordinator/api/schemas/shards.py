@@ -7,10 +7,10 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.api.schemas.data_plane import ExecutorName
 from coordinator.api.schemas.events import EventView
-from coordinator.api.schemas.executors import AwaitedWork
 from coordinator.api.schemas.jobs import JobView
-from coordinator.core.model.shard import ShardState, StrikeKind
+from coordinator.core.model.shard import ShardState
 from coordinator.core.queries.shard_health import Health
+from shard_coordinator.views import AwaitedWork, NotThere, ShardThen, Strike
 
 
 class PinRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -45,22 +45,6 @@ class DeclareRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     """Shard keys. The request body is also limited to 1 MiB."""
 
 
-class DeclareResponse(Struct, frozen=True, kw_only=True):
-    """The result of declaring shards."""
-
-    created: int  #: Number of new shards.
-    existing: int  #: Number of keys that already existed.
-    cursor: str  #: A revision that includes the new shards.
-
-
-class StrikeView(Struct, frozen=True, kw_only=True):
-    """A crash, or a failed start or task, that a shard may have caused."""
-
-    kind: StrikeKind  #: The kind of failure.
-    executor: str  #: The executor that held the shard.
-    at: str  #: When the failure happened.
-
-
 class ShardErrorView(Struct, frozen=True, kw_only=True):
     """The error of a failed start or task."""
 
@@ -68,27 +52,6 @@ class ShardErrorView(Struct, frozen=True, kw_only=True):
     pattern: str  #: The message without the shard's key and other identifiers, to group errors by.
     executor: str  #: Where it happened.
     at: str  #: When it happened.
-
-
-class RejectedExecutor(Struct, frozen=True, kw_only=True):
-    """An executor that the balancer does not move a shard to."""
-
-    executor: str  #: Executor name.
-    rule: str  #: The rule that prevents the move.
-    why: str  #: Explanation of `rule`.
-
-
-class PastOwner(Struct, frozen=True, kw_only=True):
-    """The owner of a shard at an earlier time."""
-
-    at: str  #: The requested time.
-    known: bool  #: Whether the ownership history reaches back that far.
-    executor: str | None  #: The owner; null if unknown or unassigned.
-    epoch: int | None  #: The owner's epoch.
-    since: str | None  #: When that period began.
-    until: str | None  #: When it ended; null if unknown or still current.
-    known_from: str | None  #: The start of this shard's ownership history.
-    told: str  #: The same information as a sentence.
 
 
 class ShardView(Struct, frozen=True, kw_only=True):
@@ -119,7 +82,7 @@ class ShardView(Struct, frozen=True, kw_only=True):
     pin_reason: str  #: The operator's reason for the pin.
     parked: str | None  #: Why the shard is parked; null if it is not.
     parked_until: str | None  #: When the park expires; null if it does not.
-    strikes: list[StrikeView]  #: Recent failures, oldest first. Cleared after a healthy period.
+    strikes: list[Strike]  #: Recent failures, oldest first. Cleared after a healthy period.
     retiring: bool  #: Whether the shard will be deleted once its owner stops it.
     temporary: bool  #: Whether `idle_shard_ttl_s` applies: it was looked up but never declared.
     overdue: bool  #: The owner did not release it in time, so its lease is no longer renewed.
@@ -132,12 +95,12 @@ class ShardView(Struct, frozen=True, kw_only=True):
     next_why: str | None  #: Cause of the handoff in progress.
     why_here: str | UnsetType = UNSET  #: Explanation of the current assignment.
     why_no_move: str | UnsetType = UNSET  #: Why it is not moving, or where it is going.
-    why_not_there: list[RejectedExecutor] | UnsetType = UNSET
+    why_not_there: list[NotThere] | UnsetType = UNSET
     """Why it does not move to each of the least busy executors, up to 8."""
     decision: str | UnsetType | None = UNSET  #: ID of this leader's decision that moved it here.
     history: list[EventView] | UnsetType = UNSET  #: Its last 10 events, newest first.
     jobs: list[JobView] | UnsetType = UNSET  #: Its scheduled jobs, if any. Lists omit them.
-    then: PastOwner | UnsetType = UNSET  #: The owner at the time given by the `at` parameter.
+    then: ShardThen | UnsetType = UNSET  #: The owner at the time given by the `at` parameter.
 
 
 class ShardsResponse(Struct, frozen=True, kw_only=True):

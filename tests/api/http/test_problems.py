@@ -7,8 +7,9 @@ the reasons and statuses, so `CONTRACT` repeats them here.
 import msgspec
 import pytest
 
-from coordinator.api.http.problems import PROBLEMS, ApiError, FieldError, describe_reason, refused
+from coordinator.api.http.problems import PROBLEMS, ApiError, describe_reason, refused
 from coordinator.core.commands import Reason, Refused
+from shard_coordinator.wire.protocol import FieldProblem
 
 # The published reasons and their statuses.
 CONTRACT = {
@@ -86,7 +87,7 @@ def test_retry_after_is_whole_seconds_rounded_up():
 
 
 def test_a_problem_has_the_fields_of_the_contract():
-    error = ApiError("invalid", "bad", errors=(FieldError("a.b", "wrong"),))
+    error = ApiError("invalid", "bad", errors=(FieldProblem("a.b", "wrong"),))
     assert msgspec.json.decode(error.encode(request_id="r1", leader="http://l")) == {
         "type": "/problems/invalid",
         "title": PROBLEMS["invalid"].title,
