@@ -51,6 +51,14 @@ def schema_ref(class_name: str) -> dict[str, str]:
     return {"$ref": f"#/components/schemas/{published_name(class_name)}"}
 
 
+def request_schema(body: type) -> dict[str, Any]:
+    """Refer to the schema of a request. If that is wider, allow only the class's own fields."""
+    schema: dict[str, Any] = schema_ref(body.__name__)
+    if body.__name__ in _PUBLISHED_WITHIN_ANOTHER:
+        schema["propertyNames"] = {"enum": [field.name for field in msgspec.structs.fields(body)]}
+    return schema
+
+
 def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
     """Return the schemas of the given bodies and their nested types, by published name."""
     types = [*ENUMERATIONS.values(), *requests, *responses]
