@@ -40,10 +40,10 @@ class ShardReports:
 
         return await run_shielded(commit())
 
-    async def record_failed_stops(self, command: RecordFailedStops, *, is_repeat: bool) -> bool:
-        """Log and count new failed stops. Return whether their events could be committed."""
+    async def record_failed_stops(self, command: RecordFailedStops) -> None:
+        """Commit the events of failed stops, and log and count them."""
         if (view := self._loop.view(command.namespace)) is None:
-            return False
+            return
         for stop in command.stops:
             view[1].balancer.failed_moves.record_failure(
                 stop.key, stop.epoch, self._clock.monotonic()
@@ -51,17 +51,16 @@ class ShardReports:
         outcome = await self._store.execute(command)
         if isinstance(outcome, Applied):
             view[1].traffic.unsaved.record_failed_stops(view[0], command.executor, command.stops)
-        for stop in () if is_repeat else command.stops:
-            view[1].stats.failed_stops_total[stop.cause] += 1
+        for failed in command.stops:
+            view[1].stats.failed_stops_total[failed.cause] += 1
             log.error(
                 "stop_failed namespace=%s executor=%s shard=%s cause=%s error=%s",
                 command.namespace,
                 command.executor,
-                stop.key,
-                stop.cause,
-                stop.error,
+                failed.key,
+                failed.cause,
+                failed.error,
             )
-        return isinstance(outcome, Applied)
 
     def record_start_errors(
         self, namespace: str, executor: str, errors: Iterable[tuple[str, int, str]]

@@ -43,7 +43,7 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     for failures in (body.failed, body.failed_stops):
         reports.record_fences(name, ((f.key, f.fence_epoch, f.error) for f in failures))
     # First, so that whoever sees a release also sees its failure.
-    are_recorded = await _record_failed_stops(ctx)
+    await _record_failed_stops(ctx)
     ends_shards = bool(body.idle or body.finished)
     steps = (body.released, body.prepared, body.failed, body.clean_stops)
     if any(steps) or not (ends_shards or body.failed_stops):
@@ -63,13 +63,7 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
             idle = [claim for claim in idle if _is_new(ctx, claim.key)]
         kept += await _end_idle_shards(ctx, idle)
     cursor = ctx.cursor_of(ctx.namespace)
-    return ctx.respond(
-        CursorResponse(
-            cursor=cursor,
-            kept=kept if ends_shards else UNSET,
-            repeat_failed_stops=UNSET if are_recorded else True,
-        )
-    )
+    return ctx.respond(CursorResponse(cursor=cursor, kept=kept if ends_shards else UNSET))
 
 
 def _is_new(ctx: RequestContext[AcksRequest], key: str) -> bool:
@@ -115,20 +109,17 @@ async def _acknowledge(
         raise refused(outcome)
 
 
-async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> bool:
-    are_recorded = True
+async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> None:
     stops = [FailedStop(s.key, s.epoch, s.cause, s.error) for s in ctx.body.failed_stops]
     for at in range(0, len(stops), EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
-        are_recorded &= await ctx.app.leader.shard_reports.record_failed_stops(
+        await ctx.app.leader.shard_reports.record_failed_stops(
             RecordFailedStops(
                 namespace=ctx.namespace_name,
                 executor=ctx.executor,
                 stops=tuple(stops[at : at + EVENTS_PER_KIND_MAX]),
                 at_ms=ctx.app.clock.wall_ms(),
-            ),
-            is_repeat=ctx.body.is_repeat,
+            )
         )
-    return are_recorded
 
 
 async def _end_idle_shards(

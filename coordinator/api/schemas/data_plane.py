@@ -166,7 +166,7 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     clean_stops: list[ClaimRecord] = []
     """Shards that ran, and have stopped in time and without an error. This releases nothing, so
     send it with `released`, or before you deregister. It needs `accepts_clean_stops`."""
-    is_repeat: bool = False  #: Set after `repeat_failed_stops`, so that they are counted only once.
+    is_repeat: bool = False  #: Ignored.
     is_early: bool = False
     """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""
     only_new: bool = False
@@ -188,8 +188,7 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     cursor: str  #: A revision that includes the change.
     kept: list[str] | UnsetType = UNSET
     """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
-    repeat_failed_stops: bool | UnsetType = UNSET
-    """True if `failed_stops` got no events. Send them later."""
+    repeat_failed_stops: bool | UnsetType = UNSET  #: Never sent. Generated clients may name it.
 
 
 class OwnerResponse(Struct, frozen=True, kw_only=True):
