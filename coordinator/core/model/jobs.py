@@ -1,6 +1,19 @@
 """The record of a shard's scheduled job, and the rules by which a report changes it.
 
 Executors own the schedules. The coordinator only keeps their progress for the next owner.
+
+For example, an hourly job succeeded at 10:00. Its run of 11:00 failed, and was given up:
+
+    due_ms        10:00:00   the due time of the last successful run
+    began_ms      10:00:02   when that run began
+    duration_ms    0:00:05   so it ended at 10:00:07
+    error_ms      11:00:09   when the last failed attempt ended
+    attempted_ms  11:00:09   the later of those two ends
+    next_ms       12:00:00   the earliest due time that has not run
+
+Of two records, the one with the later `due_ms` is newer. A failure does not change `due_ms`, so
+records with the same one can differ. These times come from executors' clocks. `at_ms` is the
+leader's time at a report, and shows whether they are plausible.
 """
 
 from collections.abc import Container, Iterable
@@ -77,6 +90,7 @@ def with_report(
 ) -> JobRecords:
     """Add an executor's report, unless it is out of date. Reports may arrive late or twice."""
     if executor == shard.executor:
+        # The owner's report also replaces a later run, if that was recorded under a wrong clock.
         limit_ms = at_ms + CLOCK_SKEW_MS
         credible = [old for old in records if old.job != report.job or old.due_ms <= limit_ms]
         return latest_records([*credible, report])
@@ -88,19 +102,25 @@ def with_report(
 
 
 def repeats_failed_run(records: JobRecords, report: JobRecord, at_ms: int) -> bool:
-    """Whether the report still owes a due time, and lacks a failed attempt at it.
+    """Whether storing the report would make a failed run due again.
 
     After a restore, an executor sends the records of shards that it once ran, until they are
-    confirmed. By then it may own such a shard again, and `with_report` believes an owner. The
-    run would get its retries again. An owner does clear the error of a schedule that works again.
+    confirmed. By then it may own such a shard again, and `with_report` believes an owner. In the
+    example above, a report from 10:30 would set `next_ms` back to 11:00, and that run would get
+    its retries again.
     """
-    return any(
-        (old.job, old.due_ms) == (report.job, report.due_ms)
-        and report.attempted_ms < old.error_ms <= at_ms
-        and report.next_ms <= old.error_ms
-        and not old.has_only_schedule_error
-        for old in records
-    )
+    return any(_predates_failure(report, old, at_ms) for old in records)
+
+
+def _predates_failure(report: JobRecord, old: JobRecord, at_ms: int) -> bool:
+    if (old.job, old.due_ms) != (report.job, report.due_ms):
+        return False
+    # A schedule's error is no failed run, and an owner clears it once the schedule works again.
+    is_failed_run = not old.has_only_schedule_error
+    is_plausible = old.error_ms <= at_ms
+    is_unknown_to_report = report.attempted_ms < old.error_ms
+    was_due_by_then = report.next_ms <= old.error_ms
+    return is_failed_run and is_plausible and is_unknown_to_report and was_due_by_then
 
 
 def with_recovered(records: JobRecords, report: JobRecord, at_ms: int) -> JobRecords:
