@@ -1,11 +1,22 @@
-"""Lists the executors that get no shards after failures or crashes, and lets them return."""
+"""Lists the executors that get no shards after failures or crashes, and lets them return.
+
+A backoff is an active row of `Exclusions`. It passes through these states:
+
+    State     The row has          It ends when
+    waiting   no `tested_at`       its delay is over, and `probes.py` moves one shard there
+    probing   `tested_at`          the probe works; or it has no result in time, which releases it
+    proving   `works_since`        the probe has worked for `proof_s`, which releases it
+    released  `is_active` false    the row is forgotten
+
+A further incident begins a longer wait. A probe is any shard that the row's `is_probe` accepts, so
+one that reaches the executor in another way can also prove it.
+"""
 
 from collections.abc import Set as AbstractSet
-from math import inf
 from typing import Final
 
 from coordinator.core.failures.health.exclusions import BACKOFFS, Exclusion, Fault
-from coordinator.core.failures.health.retries import MEMORY_S, PROOF_S
+from coordinator.core.failures.health.retries import MEMORY_S
 from coordinator.core.failures.trackers.successions import Place
 from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.state.namespace import NamespaceState
@@ -36,10 +47,11 @@ def backed_off(namespace: NamespaceState, soft: SoftState, now: float) -> dict[s
 
 
 def _backed_off_among(
-    names: AbstractSet[str], failing: AbstractSet[str], crashing: AbstractSet[str]
+    pool: AbstractSet[str], failing: AbstractSet[str], crashing: AbstractSet[str]
 ) -> dict[str, Fault]:
+    """Back off both kinds. If nobody would be left, only the failing ones, or else none."""
     for group in (failing | crashing, failing):
-        if len(group) < len(names):
+        if len(group) < len(pool):
             return {n: Fault.CRASHES if n in crashing else Fault.FAILURES for n in sorted(group)}
     return {}
 
@@ -102,16 +114,16 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
     for fault in BACKOFFS:
         for name, row in soft.exclusions.active(fault).items():
             _record_manual_probe(namespace, name, row, now)
-            new = [key for key, epoch in namespace.owned(name).items() if epoch > row.epoch]
-            works = any(passes_probe(soft, namespace.shards[key], row.job) for key in new)
-            row.works_since = min(row.works_since, now) if works else inf
-            is_proven = soft.heard_at(name) - row.works_since >= row.proof_s
+            probes = [key for key, epoch in namespace.owned(name).items() if row.is_probe(epoch)]
+            works = any(passes_probe(soft, namespace.shards[key], row.job) for key in probes)
+            row.observe_probe(now, works=works)
+            is_proven = row.is_proven(soft.heard_at(name))
             is_overdue = now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s
-            is_starting = bool(new) and soft.unstarted.started_epoch(name) <= row.epoch
+            is_starting = bool(probes) and not row.is_probe(soft.unstarted.started_epoch(name))
             if is_proven or (is_overdue and not is_starting):
                 soft.exclusions.release(fault, name, now)
             if is_proven and fault is Fault.FAILURES:
-                row.incidents, row.proof_s = set(), PROOF_S
+                row.forget_incidents()
 
 
 def _record_manual_probe(
@@ -119,11 +131,11 @@ def _record_manual_probe(
 ) -> None:
     """After a crash, a shard that an operator has moved to the executor is its probe."""
     owned = namespace.owned(executor)
-    if row.epoch < inf or not owned:
+    if row.epoch is not None or not owned:
         return
     newest = namespace.shards[max(owned, key=owned.__getitem__)]
     if newest.cause is Cause.OPERATOR:
-        row.tested_at, row.epoch = now, newest.epoch - 1
+        row.begin_probe(newest.epoch - 1, now)
 
 
 def passes_probe(soft: SoftState, shard: Shard, job: str | None) -> bool:

@@ -113,7 +113,7 @@ def test_a_backed_off_executor_gets_only_shards_that_fit_nowhere_else():
     world = world_with_executors(["e1", "e2"], shards=0, max_shards_per_executor=3)
     for incarnation in ("first", "second"):
         world.soft_state.exclusions.record_incident(
-            Fault.CRASHES, "e2", incarnation, float("inf"), world.now
+            Fault.CRASHES, "e2", incarnation, None, world.now
         )
     world.apply_command(cmd.declare_shards("a", "b", "c", "d"))
     world.run_for(seconds=1)

@@ -20,7 +20,7 @@ Otherwise a deploy that kills its workers would wait for their readiness.
 
 from collections.abc import Collection
 from itertools import chain
-from math import fsum, inf
+from math import fsum
 from typing import Final
 
 from coordinator.core.balancing.trackers.overload import FULL_RATIO
@@ -106,7 +106,7 @@ def _record_incident(
         running_since = max(running_since, earlier.tested_at)
     # Shards that it inherits prove nothing, so only a probe ends this backoff.
     incident = f"{executor}/{incarnation}"
-    row = soft.exclusions.record_incident(Fault.CRASHES, executor, incident, inf, now)
+    row = soft.exclusions.record_incident(Fault.CRASHES, executor, incident, None, now)
     row.uptime_s = heard_at - running_since
     row.spared = None
     soft.crashes.needs_review = True

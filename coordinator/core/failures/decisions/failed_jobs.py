@@ -195,7 +195,8 @@ def _departures(namespace: NamespaceState, soft: SoftState, now: float) -> Itera
     for executor, row in soft.exclusions.active(Fault.FAILURES).items():
         if row.job is not None and executor in backed_off(namespace, soft, now):
             # A newer shard is a probe. If that fails, it leaves as a test.
-            keys = sorted(k for k, epoch in namespace.owned(executor).items() if epoch <= row.epoch)
+            owned = namespace.owned(executor)
+            keys = sorted(key for key, epoch in owned.items() if not row.is_probe(epoch))
             if shards := movable(executor, keys, MOVES_MAX):
                 yield _Departure(executor, row.job, shards, is_test=False)
     for executor, job in soft.job_failures.suspected_at:

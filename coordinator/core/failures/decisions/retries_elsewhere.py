@@ -201,7 +201,7 @@ def _blame_earlier_owners(soft: SoftState, key: str, now: float) -> None:
     for executor, epoch in known.executors.items():
         starts_again = known.starts and soft.unstarted.started_epoch(executor) > epoch
         row = soft.exclusions.rows[Fault.FAILURES].get(executor)
-        is_counted = row is not None and row.is_active and row.epoch >= epoch
+        is_counted = row is not None and row.is_active and not row.is_probe(epoch)
         has_restarted = soft.exclusions.has_restarted_in_backoff(executor, known.since)
         if not (starts_again or is_counted or has_restarted):
             blame_executor(soft, executor, key, known.proof_s, now)

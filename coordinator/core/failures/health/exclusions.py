@@ -64,13 +64,14 @@ class Exclusion:
     """When the executor got its probe."""
     searched_at: float = -inf
     """When a shard was last sought for its probe. All of them may have been busy."""
-    epoch: float = 0
-    """Only shards with a higher epoch show a recovery."""
+    epoch: int | None = 0
+    """Only shards with a higher epoch are probes. None after a crash, until a probe is chosen."""
     incidents: set[str] = field(default_factory=set)
     """Some keys that failed on the executor, or its incarnations that crashed."""
     proof_s: float = PROOF_S
     """How long the executor's probe must work. It exceeds the slowest failed attempt."""
-    works_since: float = inf
+    works_since: float | None = None
+    """Since when a probe has worked without a break; None if none works."""
     uptime_s: float = inf
     """How long the process ran before its last crash."""
     spared: Spared | None = None
@@ -86,6 +87,29 @@ class Exclusion:
     """When the probe after its last restart is due, or was."""
     early_delay_s: float = 0.0
     """The least time from then until the next such probe."""
+
+    def is_probe(self, epoch: int) -> bool:
+        """Whether a shard with this epoch is new enough to show a recovery."""
+        return self.epoch is not None and epoch > self.epoch
+
+    def begin_probe(self, after_epoch: int, now: float) -> None:
+        """Record that the executor gets its probe, which has a higher epoch than this."""
+        self.tested_at, self.epoch = now, after_epoch
+
+    def observe_probe(self, now: float, *, works: bool) -> None:
+        """Record whether any probe works now."""
+        if not works:
+            self.works_since = None
+        elif self.works_since is None:
+            self.works_since = now
+
+    def is_proven(self, heard_at: float) -> bool:
+        """Whether a probe had worked for long enough at the executor's last heartbeat."""
+        return self.works_since is not None and heard_at - self.works_since >= self.proof_s
+
+    def forget_incidents(self) -> None:
+        """Require new incidents for the next exclusion. It still counts as a relapse."""
+        self.incidents, self.proof_s = set(), PROOF_S
 
 
 class Exclusions:
@@ -103,7 +127,7 @@ class Exclusions:
         row = self.rows[fault].setdefault(name, Exclusion(now))
         row.delay_s = DELAYS[fault].after(row.delay_s)
         row.until = now + scale * row.delay_s
-        row.is_active, row.tested_at, row.works_since = True, None, inf
+        row.is_active, row.tested_at, row.works_since = True, None, None
         return row
 
     def exclude_until_healthy(self, name: str, now: float) -> None:
@@ -112,14 +136,17 @@ class Exclusions:
         row.is_active, row.until, row.cause = True, now, CutOff.NEVER_HEALTHY
 
     def record_incident(
-        self, fault: Fault, executor: str, incident: str, epoch: float, now: float
+        self, fault: Fault, executor: str, incident: str, epoch: int | None, now: float
     ) -> Exclusion:
-        """Count a failed shard or a crashed incarnation against an executor."""
+        """Count a failed shard or a crashed incarnation against an executor.
+
+        Shards up to `epoch` are then no probes. With None, no shard is until `begin_probe`.
+        """
         row = self.rows[fault].setdefault(executor, Exclusion(now))
         # A failure during the delay belongs to the same batch as those that caused the delay.
         is_new = incident not in row.incidents if fault is Fault.CRASHES else now >= row.until
         row.incidents = {incident, *sorted(row.incidents)[:INCIDENTS_MIN]}
-        row.epoch = max(row.epoch, epoch)
+        row.epoch = None if row.epoch is None or epoch is None else max(row.epoch, epoch)
         if is_new and len(row.incidents) >= INCIDENTS_MIN:
             self.exclude(fault, executor, now)
         return row

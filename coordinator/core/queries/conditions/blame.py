@@ -3,7 +3,7 @@
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from itertools import chain, filterfalse, islice
-from math import ceil, inf
+from math import ceil
 from typing import Final
 
 from coordinator.core.balancing.decisions.decide import STARTS_FAILING
@@ -226,7 +226,7 @@ def _crashing_in_service(seen: Observation) -> Iterator[Finding]:
     for name, row in seen.soft.exclusions.active(Fault.CRASHES).items():
         if name not in namespace.executors or not namespace.is_eligible(namespace.executors[name]):
             continue
-        is_last_resort = namespace.has_limits and namespace.owned(name) and row.epoch == inf
+        is_last_resort = namespace.has_limits and namespace.owned(name) and row.epoch is None
         if row.spared is not None:
             names[row.spared].append(name)
         elif is_last_resort:

@@ -136,4 +136,4 @@ class ListedTaskWorld(TaskWorld):
 
     def back_off(self, *names, fault=Fault.FAILURES):
         for name in names:
-            self.soft_state.exclusions.exclude(fault, name, self.now).epoch = float("inf")
+            self.soft_state.exclusions.exclude(fault, name, self.now).epoch = None

@@ -41,7 +41,7 @@ def world_with_incidents(fault, count):
     world = World(policy=NO_BALANCING).run_until_settled()
     for name in list(world.executors)[:count]:
         for incident in "xy":
-            world.soft_state.exclusions.record_incident(fault, name, incident, inf, world.now)
+            world.soft_state.exclusions.record_incident(fault, name, incident, None, world.now)
     return world
 
 
