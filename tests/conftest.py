@@ -80,6 +80,10 @@ def pytest_runtest_setup(item: pytest.Item) -> None:
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport() -> Generator[None, pytest.TestReport, pytest.TestReport]:
     report = yield
+    # A lone surrogate in a test's log would end the whole run, because pytest-xdist cannot send it.
+    report.sections = [
+        (title, text.encode(errors="backslashreplace").decode()) for title, text in report.sections
+    ]
     if report.failed:
         report.sections.append(("Seeds", how_to_repeat(report.nodeid)))
     if os.environ.get("FAIL_ON_SKIP"):
