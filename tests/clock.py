@@ -50,6 +50,22 @@ class StallFreeClock(SystemClock):
             return self._now
 
 
+class LateClock(SystemClock):
+    """Real time, but one election timeout behind it until `catch_up()`.
+
+    A single node waits for that timeout before it elects itself. If its clock catches up just after
+    the start, it leads at once.
+    """
+
+    behind_s = 1.0
+
+    def monotonic(self) -> float:
+        return super().monotonic() - self.behind_s
+
+    def catch_up(self) -> None:
+        self.behind_s = 0.0
+
+
 class _IdleTime(VirtualTime):
     def select(self, timeout_s):
         wait_s = IDLE_STEP_S if timeout_s is None else min(timeout_s, IDLE_STEP_S)

@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator
 from coordinator.config.settings import Settings, parse_settings
 from coordinator.node import Node
 from coordinator.runtime.clock import Clock
-from tests.clock import StallFreeClock
+from tests.clock import LateClock, StallFreeClock
 from tests.ports import free_ports
 
 RUNNING_NODES: list[Node] = []
@@ -50,13 +50,16 @@ async def running_nodes(
     *settings: Settings, clock: Clock | None = None
 ) -> AsyncIterator[list[Node]]:
     """Start one node for each of the settings, and stop them all on exit."""
-    if clock is None and len(settings) > 1:
-        clock = StallFreeClock()  # a pause of the test process must not cause an election
+    if clock is None:
+        # A pause of the test process must not cause an election.
+        clock = StallFreeClock() if len(settings) > 1 else LateClock()
     nodes = [Node(node_settings, clock=clock) for node_settings in settings]
     try:
         for node in nodes:
             await node.start()
             RUNNING_NODES.append(node)
+        if isinstance(clock, LateClock):
+            clock.catch_up()
         yield nodes
     finally:
         for node in nodes:

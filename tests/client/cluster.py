@@ -14,8 +14,9 @@ from coordinator.node import Node
 from shard_coordinator import Operator
 from shard_coordinator.errors import ShardCoordinatorError
 from tests.claim_window import close_claim_window
-from tests.clock import StallFreeClock
+from tests.clock import LateClock, StallFreeClock
 from tests.ports import free_port
+from tests.waiting import until
 
 NAMESPACE = "jobs"
 # An executor counts as silent after half a lease, so the lease outlasts the pauses of a busy
@@ -41,13 +42,13 @@ class InProcessCluster:
         self.nodes: dict[str, Node] = {}
         self.urls: dict[str, str] = {}
         # Otherwise a pause of this process on a busy machine could cause an election.
-        clock = StallFreeClock() if node_count > 1 else None
+        self._clock = StallFreeClock() if node_count > 1 else LateClock()
         for name in names:
             bind = f"127.0.0.1:{free_port()}"
             settings = Settings(
                 node=NodeSettings(name=name, peers=peers), api=ApiSettings(bind=bind)
             )
-            self.nodes[name] = Node(settings, clock=clock)
+            self.nodes[name] = Node(settings, clock=self._clock)
             self.urls[name] = f"http://{bind}"
 
     @property
@@ -57,6 +58,9 @@ class InProcessCluster:
     async def start(self, namespace: str = NAMESPACE) -> None:
         """Start the nodes, and create an open namespace as soon as they have a leader."""
         await asyncio.gather(*(node.start() for node in self.nodes.values()))
+        if isinstance(self._clock, LateClock):
+            self._clock.catch_up()
+        await until(lambda: any(node.leader.is_leading for node in self.nodes.values()))
         async with Operator(self.endpoints) as operator, asyncio.timeout(20):
             while True:
                 with contextlib.suppress(ShardCoordinatorError):
