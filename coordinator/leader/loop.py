@@ -367,8 +367,7 @@ class LeaderLoop:
             await asyncio.sleep(STALL_RECOVERY_S)
 
     async def _commit(self, controller: Controller, commands: tuple[Command, ...]) -> None:
-        for start in range(0, len(commands), IN_FLIGHT_MAX):
-            chunk = commands[start : start + IN_FLIGHT_MAX]
+        for chunk in itertools.batched(commands, IN_FLIGHT_MAX):
             results = await asyncio.gather(
                 *(self._store.execute(command) for command in chunk), return_exceptions=True
             )

@@ -7,6 +7,7 @@ responses.
 
 import asyncio
 from collections.abc import Iterable
+from itertools import batched
 from typing import Any, Final
 
 from prometheus_client import ProcessCollector
@@ -157,8 +158,8 @@ class NodeMetrics:
         add_health(families, leader_view, self._clock.wall_ms())
         listed = listed_executors(namespace, limit)
         families.add("executors_unlisted", len(namespace.executors) - len(listed), name)
-        for first in range(0, len(listed), EXECUTORS_PER_BATCH):
+        for batch in batched(listed, EXECUTORS_PER_BATCH):
             yield work
-            add_executors(families, leader_view, listed[first : first + EXECUTORS_PER_BATCH])
+            add_executors(families, leader_view, batch)
         yield work
         return len(listed)

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Mapping
 from dataclasses import asdict
 from heapq import nsmallest
-from itertools import islice
+from itertools import batched, islice
 from math import inf
 from typing import Final
 
@@ -313,9 +313,8 @@ def _owned_shards(
     if not outgoing and not incoming and len(namespace.owned(name)) == column.shards:
         return None
     keys, mean, loads = [*namespace.owned(name)], soft.loads.mean(), list[float]()
-    for start in range(0, len(keys), _LOOKUPS_PER_SLICE):
-        batch = soft.loads.loads_of(keys[start : start + _LOOKUPS_PER_SLICE])
-        loads += (mean if load is None else load for load in batch)
+    for batch in batched(keys, _LOOKUPS_PER_SLICE):
+        loads += (mean if load is None else load for load in soft.loads.loads_of(batch))
         yield _SORT_WORK * len(batch)
     shards = ShardLoads.of(keys, loads)
     cells = _heaviest_cells(shards, inputs.holdings.holds, cells_max)

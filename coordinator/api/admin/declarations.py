@@ -7,6 +7,7 @@ timeout. Declaring a key twice is harmless, so a request that fails halfway can 
 import asyncio
 from collections.abc import Sequence
 from dataclasses import replace
+from itertools import batched
 from typing import Final
 
 from coordinator.api.http.query import shard_key
@@ -35,10 +36,7 @@ def batches_of(namespace: NamespaceState, keys: tuple[str, ...], new: int) -> li
     room = info.policy.max_shards - len(namespace.shards) if info.kind is NamespaceKind.OPEN else 0
     if not keys or new > room:
         return [DeclareShards(namespace=info.name, keys=keys)]
-    return [
-        DeclareShards(namespace=info.name, keys=keys[start : start + BATCH_KEYS])
-        for start in range(0, len(keys), BATCH_KEYS)
-    ]
+    return [DeclareShards(namespace=info.name, keys=batch) for batch in batched(keys, BATCH_KEYS)]
 
 
 async def commit_batches(

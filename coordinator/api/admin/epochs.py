@@ -1,6 +1,7 @@
 """The route that raises the epoch floor."""
 
 import asyncio
+from itertools import batched
 from typing import Final
 
 from aiohttp import web
@@ -61,8 +62,8 @@ async def reissue_epochs(app: AppContext, above: int) -> int:
         await _withdraw_waiting_moves(app, name, above)
         for executor in list(namespace.executors):
             keys = tuple(key for key, epoch in namespace.owned(executor).items() if epoch <= above)
-            for start in range(0, len(keys), CLAIMS_MAX):
-                batch, at_ms = keys[start : start + CLAIMS_MAX], app.clock.wall_ms()
+            for batch in batched(keys, CLAIMS_MAX):
+                at_ms = app.clock.wall_ms()
                 outcome = await app.store.execute(
                     ReissueEpochs(namespace=name, keys=batch, above=above, at_ms=at_ms)
                 )
@@ -78,7 +79,7 @@ async def _withdraw_waiting_moves(app: AppContext, name: str, above: int) -> Non
     view = app.leader.view(name)
     shards = [] if view is None else view[1].work.waiting_moves(view[0])
     claims = tuple(Claim(shard.key, shard.epoch) for shard in shards if shard.epoch <= above)
-    for start in range(0, len(claims), CLAIMS_MAX):
-        batch, at_ms = claims[start : start + CLAIMS_MAX], app.clock.wall_ms()
+    for batch in batched(claims, CLAIMS_MAX):
+        at_ms = app.clock.wall_ms()
         why = "the epoch floor was raised while the move waited for running work"
         await app.store.execute(AbortHandoffs(namespace=name, claims=batch, at_ms=at_ms, why=why))

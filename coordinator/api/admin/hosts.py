@@ -8,6 +8,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
+from itertools import batched
 from typing import Any, Final
 
 from aiohttp import web
@@ -253,8 +254,7 @@ async def _commit_all(
             return await commit(last)
         if check is not None:
             await run_cooperatively(check())
-        for start in range(0, len(others), _COMMITS_AT_ONCE):
-            batch = others[start : start + _COMMITS_AT_ONCE]
+        for batch in batched(others, _COMMITS_AT_ONCE):
             outcomes = await asyncio.gather(*map(commit, batch))
             for command, outcome in zip(batch, outcomes, strict=True):
                 require_applied(command, outcome)

@@ -5,6 +5,7 @@ import hashlib
 import secrets
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator
+from itertools import batched
 from operator import itemgetter
 from typing import Final
 
@@ -87,8 +88,8 @@ async def _in_slices(
     ctx: RequestContext[None], namespace: NamespaceState, tracker: JobTracker
 ) -> AsyncIterator[Iterator[JobStatus]]:
     keys, at_ms = tracker.shard_keys(namespace), ctx.app.clock.wall_ms()
-    for start in range(0, len(keys), SLICE_SHARDS):
-        yield job_statuses(namespace, tracker, keys[start : start + SLICE_SHARDS], at_ms)
+    for batch in batched(keys, SLICE_SHARDS):
+        yield job_statuses(namespace, tracker, batch, at_ms)
         await asyncio.sleep(0)
 
 

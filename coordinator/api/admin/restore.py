@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from functools import partial
-from itertools import groupby
+from itertools import batched, groupby
 from typing import Any, Final
 
 import msgspec
@@ -152,8 +152,8 @@ async def _wait_for_removals(ctx: RequestContext[Any]) -> None:
 
 
 async def _unpin(ctx: RequestContext[Any], keys: Sequence[str]) -> None:
-    for start in range(0, len(keys), RECORDS_MAX):
-        rows = tuple(ImportedShard(key=key, pin="") for key in keys[start : start + RECORDS_MAX])
+    for batch in batched(keys, RECORDS_MAX):
+        rows = tuple(ImportedShard(key=key, pin="") for key in batch)
         command = RestoreRecords(**origin_fields(ctx), shards=rows, drains=(), cordons=())
         await ctx.app.store.execute(command)
 

@@ -1,6 +1,7 @@
 """The handler for an executor's acknowledgements."""
 
 from collections.abc import Collection, Iterator
+from itertools import batched
 from typing import Final
 
 from aiohttp import web
@@ -111,12 +112,12 @@ async def _acknowledge(
 
 async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> None:
     stops = [FailedStop(s.key, s.epoch, s.cause, s.error) for s in ctx.body.failed_stops]
-    for at in range(0, len(stops), EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
+    for batch in batched(stops, EVENTS_PER_KIND_MAX):  # a merged event would not name the shards
         await ctx.app.leader.shard_reports.record_failed_stops(
             RecordFailedStops(
                 namespace=ctx.namespace_name,
                 executor=ctx.executor,
-                stops=tuple(stops[at : at + EVENTS_PER_KIND_MAX]),
+                stops=batch,
                 at_ms=ctx.app.clock.wall_ms(),
             )
         )

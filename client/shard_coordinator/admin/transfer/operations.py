@@ -8,6 +8,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import replace as replaced
+from itertools import batched
 from math import inf
 from typing import Any, Final, NamedTuple, Protocol
 
@@ -323,8 +324,8 @@ async def _send_removals(
         *(verbs[kind](name, target, "uncordon", reason) for kind, target in removed.cordons),
         *(calls.shard_verb(name, key, "undrain", {"reason": reason}) for key in removed.parks),
     ]
-    for start in range(0, len(requests), CONCURRENT_REMOVALS):
-        sent = [outcome_of(send_one, one) for one in requests[start : start + CONCURRENT_REMOVALS]]
+    for batch in batched(requests, CONCURRENT_REMOVALS):
+        sent = [outcome_of(send_one, one) for one in batch]
         for error in filter(None, await asyncio.gather(*sent)):
             raise error
     return is_confirmed

@@ -6,7 +6,7 @@ closes the incarnation and reassigns its first shards. Further batches follow in
 
 from collections.abc import Mapping
 from dataclasses import replace
-from itertools import chain, filterfalse, islice
+from itertools import batched, chain, filterfalse, islice
 
 from coordinator.core.commands import (
     CloseIncarnation,
@@ -447,13 +447,11 @@ def plan_returns(
     """Settle the shards of ended reservations, and end those whose executors did not return."""
     soft.rollout.record_reservations(namespace, now)
     if unsettled := namespace.unsettled():
-        name, size = unsettled[0], removal.BATCH_SHARDS
-        keys = tuple(islice(namespace.reserved(name), PLANNED_MAX))
+        name = unsettled[0]
+        keys = islice(namespace.reserved(name), PLANNED_MAX)
         return [
-            SettleReserved(
-                namespace=namespace.info.name, executor=name, keys=keys[at : at + size], at_ms=at_ms
-            )
-            for at in range(0, len(keys), size)
+            SettleReserved(namespace=namespace.info.name, executor=name, keys=batch, at_ms=at_ms)
+            for batch in batched(keys, removal.BATCH_SHARDS)
         ]
     return [
         EndReservation(
