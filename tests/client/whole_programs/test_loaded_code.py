@@ -45,7 +45,12 @@ async def test_a_task_loads_only_the_support_for_what_it_imports(
 ):
     program = PROGRAM.format(first_statement=first_statement)
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-c", program, cluster.endpoints[0], namespace, stdout=asyncio.subprocess.PIPE
+        sys.executable,
+        "-c",
+        program,
+        cluster.endpoints[0],
+        namespace,
+        stdout=asyncio.subprocess.PIPE,
     )
     try:
         loaded = (await process.communicate())[0].decode().split()

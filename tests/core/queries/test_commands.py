@@ -8,7 +8,7 @@ from coordinator.core.queries.commands import fill_commands
 from coordinator.core.queries.holds import remedy
 from tests.core import command_builders as cmd
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.drains import begin_drain, drainable_world
+from tests.core.drains.worlds import begin_drain, drainable_world
 from tests.core.queries.findings import holds_by_name, send_heartbeat
 
 

@@ -16,7 +16,7 @@ from coordinator.core.planner import run_to_completion
 from coordinator.store import added_fields
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
-from tests.core.drains import (
+from tests.core.drains.worlds import (
     begin_drain,
     break_shards,
     drainable_world,

@@ -18,7 +18,7 @@ from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.store.codec import encode_snapshot, read_snapshot
 from tests.core import command_builders as cmd
 from tests.core.builders import apply_ok, namespace_of, state_with
-from tests.core.drains import (
+from tests.core.drains.worlds import (
     REPORTS,
     TimedWorld,
     begin_drain,

@@ -9,7 +9,7 @@ from coordinator.core.model.types import CloseCause
 from coordinator.core.planner import run_to_completion
 from coordinator.core.queries import drains
 from tests.core import command_builders as cmd
-from tests.core.drains import (
+from tests.core.drains.worlds import (
     REPORTS,
     begin_drain,
     break_shards,

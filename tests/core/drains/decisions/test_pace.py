@@ -10,7 +10,7 @@ from coordinator.core.tracking.in_flight import wants_start_reports
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
-from tests.core.drains import (
+from tests.core.drains.worlds import (
     begin_drain,
     break_shards,
     drain_holds,

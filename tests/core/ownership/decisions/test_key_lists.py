@@ -15,7 +15,7 @@ from coordinator.core.planner import run_to_completion
 from coordinator.core.queries.blocked_shards import BlockedShards
 from coordinator.core.queries.headroom import headroom_without
 from tests.core.controller_world import World, fast_balancing_policy
-from tests.core.drains import begin_drain, drain_holds
+from tests.core.drains.worlds import begin_drain, drain_holds
 from tests.core.heartbeat_fields import with_fields
 from tests.core.queries.world_queries import explain_shard
 
