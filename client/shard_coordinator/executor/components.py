@@ -1,69 +1,39 @@
 """Creates an executor's components and connects them to each other.
 
 The executor's parts call each other in both directions, and imports show only one of them. This
-module sets every callback in the other direction. `build_components` passes them to constructors.
-Parts that are optional, or created later, are added by the `connect_*` methods.
+module passes the callbacks for the other direction to their constructors. Optional parts register
+later as a `Participant`.
 """
 
 import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Final, Protocol
+from typing import Final
 
 from shard_coordinator.executor.crashes.name_lock import NameLock
-from shard_coordinator.executor.loads.container_memory import ContainerMemory
-from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
-from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.executor.loads.sampling import LoadSampler, LoadsCallback
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.tasks import FINISH_TIMEOUT_S
 from shard_coordinator.executor.session.assignments import AckSender, AssignmentPoller
-from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.heartbeats import HeartbeatSender
 from shard_coordinator.executor.session.idle_offers import IdleOffers
-from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog
-from shard_coordinator.executor.session.memory_monitor import MemoryMonitor
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.executor.shards.shard_run import ScheduledJobs
 from shard_coordinator.network.connection import Connection
 from shard_coordinator.ownership.activity import Activity
 from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.load import LoadRecorder
-from shard_coordinator.wire.protocol import Failures, KeyListReport
+from shard_coordinator.ownership.participants import Participants
 from shard_coordinator.wire.traffic import Traffic
 
 _MOVE_COST_MAX_S: Final = 86_400
-
-
-class Refusal(Protocol):
-    """A check whose failure makes the executor take no shards."""
-
-    on_change: Callable[[], object]
-
-    def refusal(self) -> str:
-        """Return the reason, or ""."""
-
-
-@dataclass(frozen=True, slots=True, kw_only=True)
-class WebWorker:
-    """What a web worker gives to each of its executors. It outlasts one that is evicted."""
-
-    is_kept: Callable[[str], bool]  # whether `always` lists a key
-    warning: Callable[[], str]
-    new_timeout_s: float  # after which a key that has never started ends; 0 for never
-    health_check: HealthCheck | None
-    unhealthy_requests_s: float  # what a move gives requests while that check fails
-    file_check: Refusal | None
-    slots: tuple[RequestSlots, Callable[[], float]] | None  # with the wait that a move needs
-    stored_move_wait_s: Callable[[], float] | None  # None unless a `Stored` is all the state
 
 
 @dataclass(frozen=True, slots=True)
@@ -85,106 +55,6 @@ class Components:
     def lock(self) -> NameLock | None:
         """The lock that proves this process's exit."""
         return self.heartbeats.lock
-
-    def connect_task(self) -> None:
-        """Declare that each shard runs a task, for whose work its stop waits."""
-        self.runner.waits.extend(FINISH_TIMEOUT_S)
-        self.heartbeats.body.runs_tasks = True
-
-    def connect_lock(self, lock: NameLock | None) -> None:
-        """Prove this process's exit with a lock that was taken on entry."""
-        self.heartbeats.lock = lock
-
-    def connect_container(self, container: ContainerMemory | None) -> None:
-        """Report the container's memory, which is measured from the entry on."""
-        self.heartbeats.body.container = container
-
-    def connect_jobs(
-        self,
-        jobs: ScheduledJobs,
-        failures: Callable[[], dict[str, Failures]],
-        backlog: Callable[[], int],
-        slots: JobSlots | None,
-    ) -> None:
-        """Add scheduled jobs, which are registered only after the components were created."""
-        self.runner.jobs = jobs
-        self.runner.failures.is_in_use = True
-        self.runner.failures.of_jobs = failures
-        self.heartbeats.body.runs_tasks = True
-        self.heartbeats.monitor.job_backlog = backlog
-        self.heartbeats.monitor.job_slots = slots
-
-    def connect_key_list(
-        self,
-        *,
-        may_start: Callable[[str], bool],
-        warning: Callable[[], str],
-        notice: Callable[[], str],
-        report: Callable[[], KeyListReport | None],
-        on_response: Callable[[KeyListReport, list[str]], None],
-    ) -> None:
-        """Let the list of `Executor(keys=...)` decide which shards run, and report it."""
-        self.runner.reconciler.may_start = may_start
-        self.runner.is_kept = lambda _key: True
-        self.heartbeats.body.warning = warning
-        self.heartbeats.body.list_notice = notice
-        self.heartbeats.body.key_list = report
-        self.heartbeats.body.on_key_list_response = on_response
-
-    def connect_web_worker(self, worker: WebWorker) -> None:
-        """Add what the middleware knows about its keys, its requests and its store."""
-        body = self.heartbeats.body
-        self.runner.is_kept = worker.is_kept
-        body.warning = worker.warning
-        self.acks.new_timeout_s = worker.new_timeout_s
-        if worker.health_check is not None:
-            self.connect_health_check(worker.health_check, requests_s=worker.unhealthy_requests_s)
-        if (check := worker.file_check) is not None:
-            body.refusal, check.on_change = check.refusal, self.heartbeats.send_now
-        if worker.slots is not None:
-            self.connect_request_slots(*worker.slots)
-        if worker.stored_move_wait_s is not None:
-            self.retirements.is_state_stored = True
-            self.add_move_wait(worker.stored_move_wait_s)
-
-    def connect_health_check(self, check: HealthCheck, *, requests_s: float = math.inf) -> None:
-        """Report the check's results. While it fails, a move gives requests only `requests_s`."""
-
-        def follow() -> None:
-            self.runner.waits.set_unhealthy(check.failing_since, requests_s)
-            self.heartbeats.send_now()
-
-        # The check causes moves just when saves may fail, so those moves must be able to wait.
-        self.runner.stores.on_open = lambda: self.runner.waits.extend(FINISH_TIMEOUT_S)
-        self.heartbeats.body.health_check, check.on_change = check, follow
-        follow()
-
-    def connect_memory(self, monitor: MemoryMonitor) -> None:
-        """Declare the ceiling of `memory_limit`, and let its monitor set the shards' sizes."""
-        self.profile.max_memory = monitor.ceiling
-        self.runner.memory = monitor
-
-    def connect_request_slots(self, slots: RequestSlots, move_wait_s: Callable[[], float]) -> None:
-        """Report the slots of a web worker, and let its moves wait longer while it has a queue."""
-        monitor = self.heartbeats.monitor
-        monitor.request_slots, slots.on_change = slots, self.heartbeats.send_now
-        if monitor.recorded is not None:
-            monitor.recorded.slots = slots
-        self.add_move_wait(move_wait_s)
-
-    def add_move_wait(self, move_wait_s: Callable[[], float]) -> None:
-        """Let a move hold new requests for as long as this function says, or an earlier one."""
-        waits, stops, earlier = self.runner.waits, self.runner.stops, self.runner.waits.move_wait_s
-        # Heartbeats do not report that wait, so it counts toward the time for the release.
-        waits.move_wait_s = lambda: max(earlier(), min(move_wait_s(), stops.release_timeout_s / 3))
-
-    def end_messages_at(self, at: float, backlogs_at: float = math.inf) -> None:
-        """Let no WebSocket's message delay a stop beyond `at`, nor a backlog beyond its time."""
-        self.runner.waits.messages_end_at, self.runner.waits.backlogs_end_at = at, backlogs_at
-
-    def connect_watchdog(self, watchdog: LoopWatchdog) -> None:
-        """Report what the watchdog finds. It is created once the event loop runs."""
-        self.runner.loop_notice = watchdog.notice
 
 
 @dataclass(frozen=True, slots=True)
@@ -245,10 +115,16 @@ def build_components(
     def send_heartbeat() -> None:
         heartbeats.send_now()
 
+    def allow_time_to_save() -> None:
+        # A health check causes moves just when saves may fail, so those moves must be able to wait.
+        if heartbeats.body.health_check is not None:
+            runner.waits.extend(FINISH_TIMEOUT_S)
+
+    participants = Participants(on_state_open=allow_time_to_save)
     recorded = None
     if sources.recorder is not None:
         recorded = RecordedLoad(
-            sources.recorder, profile.namespace, profile.capacity, sources.cpu_limit
+            sources.recorder, profile.namespace, profile.capacity, sources.cpu_limit, participants
         )
 
     def may_confirm_stops() -> bool:
@@ -261,6 +137,7 @@ def build_components(
         connection,
         incarnation=incarnation,
         idle_timeout_s=timeout_of_failing_key,
+        new_timeout_s=lambda: max((one.new_timeout_s for one in participants), default=0.0),
         may_confirm=may_confirm_stops,
         rng=rng,
         on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
@@ -269,6 +146,7 @@ def build_components(
         profile.namespace,
         code,
         FailureLog(clock, rng, report_now=send_heartbeat),
+        participants,
         clock=clock,
         concurrency_max=concurrency_max,
         finish_timeout_s=finish_timeout_s,
@@ -293,6 +171,7 @@ def build_components(
             recorded=recorded,
             paused_s=lambda: runner.pacer.paused_s,
             move_cost_s=sources.move_cost_s,
+            participants=participants,
         ),
         reports=ShardReports(runner, loads, None if recorded is None else recorded.take),
         other_work=other_work,

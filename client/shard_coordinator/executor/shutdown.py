@@ -182,7 +182,8 @@ class GracefulShutdown:
         for shard in shards:
             if shard not in self._reported:
                 self._reported.add(shard)
-                runner.report_failure(shard, "unfinished", runner.stores.explain_unsaved(shard))
+                reasons = (one.explain_unsaved(shard) for one in runner.participants)
+                runner.report_failure(shard, "unfinished", next(filter(None, reasons), ""))
 
     async def _wait_for_reservation(self, deadline: float) -> None:
         """Wait until the coordinator has acknowledged `back_within_s`.

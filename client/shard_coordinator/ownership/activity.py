@@ -23,6 +23,8 @@ _CONNECTION_S: Final = 1.0
 
 STATE_USE: Final = "a use of stored state"
 """The `what` of the blocks that `Stored.use` opens."""
+VALUE_LOST: Final = "the stored value can no longer be saved"
+"""The message with which a store cancels the task that uses such a value."""
 # A shard's own tasks may hold its state for as long as they run, so only a short use is work.
 _STATE_USE_S: Final = 2.0
 # A request stops being work without an event, as when its response turns out to be a stream.

@@ -16,7 +16,7 @@ from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.ownership.activity import STATE_USE, Activity, Block, ShardTaskScope
 from shard_coordinator.ownership.lease import Lease
-from shard_coordinator.ownership.store_reports import StoreReports
+from shard_coordinator.ownership.participants import Participants
 
 # The largest load that the API accepts.
 LOAD_MAX: Final = 1e12
@@ -129,8 +129,8 @@ class HandleState:
         "on_failure",
         "on_finish",
         "on_measurement",
+        "participants",
         "refuse_memory",
-        "stores",
         "was_prepared",
     )
 
@@ -147,7 +147,7 @@ class HandleState:
         self.meter = LoadMeter(now)
         self.memory: int | None = None
         self.refuse_memory: Callable[[], object] | None = None  # set if the kit measures `memory`
-        self.stores: StoreReports | None = None
+        self.participants: Participants | None = None
         self.handle: Shard | None = None
         self.on_measurement: Callable[[], object] = lambda: None  # called from any thread
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
@@ -420,9 +420,9 @@ class Shard:
         self._state.on_measurement()
 
 
-def store_reports(shard: Shard) -> StoreReports | None:
-    """Return where the shard's stores report their health. None without an executor."""
-    return shard._state.stores  # noqa: SLF001 - a method would be a public name
+def participants_of(shard: Shard) -> Participants | None:
+    """Return those of the shard's executor, if it has one."""
+    return shard._state.participants  # noqa: SLF001 - a method would be a public name
 
 
 def lease_ends_at(shard: Shard) -> float:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
-from shard_coordinator.ownership.shard import Shard, store_reports
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.charges import Charges
 from shard_coordinator.stored.deadlines import TIMED_OUT, Waiter
@@ -19,6 +19,7 @@ from shard_coordinator.stored.health import InferredHealth, ProbedHealth
 from shard_coordinator.stored.late_saves import LateSaves
 from shard_coordinator.stored.loader import Loader, load_timeout
 from shard_coordinator.stored.memory import Memory
+from shard_coordinator.stored.reports import store_reports
 from shard_coordinator.stored.saver import TICK_S
 from shard_coordinator.stored.stop import Stop
 from shard_coordinator.stored.uses import KeyUse

@@ -11,8 +11,7 @@ from typing import Any, Final, TypedDict, Unpack, overload
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
-from shard_coordinator.ownership.shard import Shard, store_reports
-from shard_coordinator.ownership.store_reports import StoreReports
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved
@@ -27,6 +26,7 @@ from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
+from shard_coordinator.stored.reports import StoreReports, store_reports
 from shard_coordinator.stored.request_keys import request_keys
 from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import (

@@ -16,7 +16,7 @@ from typing import Any, Final, cast
 
 from msgspec import Struct
 
-from shard_coordinator.ownership.store_reports import VALUE_LOST
+from shard_coordinator.ownership.activity import VALUE_LOST
 
 PAUSE_S: Final = 0.1  # how long new uses wait while a snapshot waits for the running ones
 _ASSIGNED: Final = (

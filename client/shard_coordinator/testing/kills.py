@@ -20,6 +20,7 @@ from shard_coordinator.executor.executor import Executor
 from shard_coordinator.ownership.activity import Block
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.stored.cache import Cache
+from shard_coordinator.stored.reports import StoreReports
 
 _killed: Final[set[object]] = set()  # values of `current_executor`
 
@@ -76,7 +77,9 @@ def _call_soon(
 
 
 def _caches_of(executor: Executor) -> list[Cache]:
-    stores = executor._components.runner.stores.open_stores()
+    participants = executor._components.runner.participants
+    reports = [one for one in participants if isinstance(one, StoreReports)]
+    stores = [store for one in reports for store in one.open_stores()]
     return [store for store in stores if isinstance(store, Cache)]
 
 

@@ -13,7 +13,7 @@ from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.asgi.base.messages import Client
 from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.base.slot_requests import SlotRequest
-from shard_coordinator.executor.loads.request_slots import RequestSlots
+from shard_coordinator.asgi.worker.request_slots import RequestSlots
 from tests.asgi.rooms import open_rooms
 from tests.client.executor.runs.run_kinds import interruptions, move_for_balance, reported_work
 
@@ -27,8 +27,10 @@ class Pool:
         self.rooms, self.shards, self.began = rooms, rooms.shards, []
         self.slots = Slots(count, timeout_s, self.shards.turn_queue, self.shards.counts)
         self.shards.slots = self.slots
-        reports = RequestSlots(count, take_held_time=dict, waiting=int)
-        rooms.executor._components.connect_request_slots(reports, self.slots.move_wait_s)
+        reports = RequestSlots(
+            count, take_held_time=dict, waiting=int, move_wait_s=self.slots.move_wait_s
+        )
+        rooms.executor._components.runner.participants.add(reports)
         self.running = self.most_running = 0
 
     def send(self, key, seconds, *, background_s=0, client=None, error=None):

@@ -16,6 +16,7 @@ from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.serving.stored import StoredKeys
 from shard_coordinator.errors import FencedOut
+from shard_coordinator.ownership.participants import Participant
 from shard_coordinator.testing import LocalCluster
 from tests.asgi.serving.stored_service import (
     WRITE_S,
@@ -328,7 +329,9 @@ async def test_writes_that_wait_for_slow_saves_do_not_keep_a_new_worker_empty(wr
         shards = LocalShards(keys := StoredKeys(store, str, 6, ()), 1, LoadRecorder())
         await stack.enter_async_context(keys.watching())
         executor = Executor(cluster.endpoints, namespace="test", name=name, finish_timeout_s=300)
-        executor._components.add_move_wait(keys.move_wait_s)
+        participant = Participant()
+        participant.move_wait_s = keys.move_wait_s
+        executor._components.runner.participants.add(participant)
         executor.shard(shards.run_shard)
         workers.append((await stack.enter_async_context(executor), shards))
 

@@ -306,7 +306,9 @@ async def test_an_exit_beside_an_endless_backlog_saves_within_ten_seconds(
         if request_s:
             rooms.send_requests(0.1, lambda: asyncio.sleep(request_s))
         if has_state_generator:
-            rooms.executor._components.end_messages_at(lease_now_s() + 8.25, lease_now_s() + 5)
+            rooms.executor._components.runner.waits.end_messages_at(
+                lease_now_s() + 8.25, lease_now_s() + 5
+            )
         assert 4 < await rooms.stop("exit") < (6.6 if has_state_generator else 8.7)
         assert not rooms.shards.counts.errors
     assert caplog.text.count("websocket_backlog_dropped") == 1
@@ -316,7 +318,9 @@ async def test_an_exit_beside_an_endless_backlog_saves_within_ten_seconds(
 async def test_an_exit_with_a_generator_answers_a_backlog_that_ends_in_time(count, text, caplog):
     async with open_rooms() as rooms:
         client = rooms.connect(rooms.echo, *[text] * count)
-        rooms.executor._components.end_messages_at(lease_now_s() + 8.25, lease_now_s() + 5)
+        rooms.executor._components.runner.waits.end_messages_at(
+            lease_now_s() + 8.25, lease_now_s() + 5
+        )
         await rooms.stop("exit")
         assert client.received == [*[text] * count, 1012]
     assert "dropped" not in caplog.text

@@ -137,7 +137,7 @@ async def test_subscribers_leave_an_exit_time_to_save_and_log_one_line(caplog, m
             rooms.connect(forever, key=key)
             rooms.connect(subscribe, "news", key=key)
             rooms.connect(rooms.echo, key=key)
-        rooms.executor._components.end_messages_at(lease_now_s() + messages_s)
+        rooms.executor._components.runner.waits.end_messages_at(lease_now_s() + messages_s)
         assert await rooms.stop("exit") < exit_s
         assert (rooms.log.count("saved"), rooms.log.count(1012)) == (24, 24)
     assert caplog.text.count("request_interrupted_by_shard_stop") == 1
@@ -158,7 +158,7 @@ async def test_requests_beside_a_subscriber_leave_an_exit_time_to_save(request_s
         rooms.connect(subscribe, "news")
         later = asyncio.get_running_loop().call_later
         later(2, rooms.send_requests, 0.1, lambda: asyncio.sleep(request_s))
-        rooms.executor._components.end_messages_at(lease_now_s() + 8.25)
+        rooms.executor._components.runner.waits.end_messages_at(lease_now_s() + 8.25)
         assert await rooms.stop("exit") < 8.7
 
 

@@ -1,6 +1,6 @@
 """Finds out whether the other workers have `max_concurrent_requests` too.
 
-`executor/loads/request_slots.py` explains why that matters. The coordinator does not say, so each
+`request_slots.py` explains why that matters. The coordinator does not say, so each
 worker is asked over its link. An address belongs to one process, so the response never changes.
 """
 

@@ -43,16 +43,17 @@ from shard_coordinator.asgi.worker.always import Always, start_all
 from shard_coordinator.asgi.worker.exit import WorkerExit
 from shard_coordinator.asgi.worker.jobs import WorkerJobs
 from shard_coordinator.asgi.worker.limits import TimeLimits
+from shard_coordinator.asgi.worker.participant import WorkerParticipant
 from shard_coordinator.asgi.worker.readiness import (
     NO_STORE,
     compare_with_peers,
     has_never_reached_store,
 )
+from shard_coordinator.asgi.worker.request_slots import RequestSlots
 from shard_coordinator.asgi.worker.slot_survey import SlotSurvey
-from shard_coordinator.executor.components import WebWorker
+from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.executor import LEAVE_TIMEOUT_S, Executor
 from shard_coordinator.executor.key_lists.creation import router_access
-from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.executor.session.profile import default_host
@@ -522,7 +523,7 @@ class Worker:
             traffic=self._traffic,
             **options,
         )
-        executor._components.connect_web_worker(self._describe())  # noqa: SLF001 - part of the kit
+        self._take_part(executor._components)  # noqa: SLF001 - part of the kit
         executor.shard(self.shards.run_shard)
         if jobs is not None:
             jobs.add_to(executor)
@@ -531,25 +532,30 @@ class Worker:
             self.shards.owner_header = header.lower().encode(), quote(self.name).encode()
         return executor
 
-    def _describe(self) -> WebWorker:
-        stored, slots = self.shards.stored, None
-        if (limited := self.shards.slots) is not None:
-            self._slot_reports = RequestSlots(
-                limited.count,
-                take_held_time=limited.take_held_time,
-                waiting=lambda: limited.waiting,
+    def _take_part(self, components: Components) -> None:
+        """Let an executor know about this worker's keys, requests and store."""
+        participants, heartbeats = components.runner.participants, components.heartbeats
+        participants.add(
+            WorkerParticipant(
+                self.shards,
+                is_kept=self._is_kept,
+                warning=self._list_problems,
+                new_timeout_s=0.0 if self._settings.has_bounded_keys else FAILING_S,
             )
-            slots = self._slot_reports, limited.move_wait_s
-        return WebWorker(
-            is_kept=self._is_kept,
-            warning=self._list_problems,
-            new_timeout_s=0.0 if self._settings.has_bounded_keys else FAILING_S,
-            health_check=self._health_check,
-            unhealthy_requests_s=self._settings.limits.exit_work_s,
-            file_check=self.shards.file_check,
-            slots=slots,
-            stored_move_wait_s=None if stored is None else stored.move_wait_s,
         )
+        if (slots := self.shards.slots) is not None:
+            self._slot_reports = RequestSlots(
+                slots.count,
+                take_held_time=slots.take_held_time,
+                waiting=lambda: slots.waiting,
+                move_wait_s=slots.move_wait_s,
+                on_change=heartbeats.send_now,
+            )
+            participants.add(self._slot_reports)
+        if self._health_check is not None:
+            heartbeats.follow_health(self._health_check, self._settings.limits.exit_work_s)
+        if self.shards.file_check is not None:
+            self.shards.file_check.on_change = heartbeats.send_now
 
     async def _join(self, address: str) -> None:
         """Run one executor, until the worker exits or the executor fails."""
@@ -567,7 +573,7 @@ class Worker:
                 self.executor, self.switchboard = executor, Switchboard(executor, self.router)
                 self._is_member = True
                 self._follow_slots()
-                await self._exit.before_leaving(components.end_messages_at)
+                await self._exit.before_leaving(components.runner.waits.end_messages_at)
         finally:
             self._is_member = False
             ending.cancel()

@@ -27,7 +27,10 @@ import logging
 import math
 from collections.abc import Mapping
 from itertools import filterfalse
-from typing import Final
+from typing import Final, override
+
+from msgspec import UNSET
+from msgspec.structs import replace
 
 from shard_coordinator import errors
 from shard_coordinator.executor.components import Components
@@ -39,8 +42,9 @@ from shard_coordinator.executor.key_lists.versions import VersionChanges
 from shard_coordinator.executor.session.retirement import BATCH_MAX
 from shard_coordinator.executor.shards.events import TimePassed
 from shard_coordinator.network import proxies
+from shard_coordinator.ownership.participants import Participant
 from shard_coordinator.routing.router import Router
-from shard_coordinator.wire.protocol import EpochRef, KeyListReport
+from shard_coordinator.wire.protocol import EpochRef, Heartbeat, HeartbeatAnswer
 
 _log: Final = logging.getLogger("shard_coordinator.keys")
 
@@ -61,7 +65,7 @@ class _FirstRead(enum.Enum):
     SUCCEEDED = enum.auto()  # a later read that fails keeps the last list
 
 
-class CompleteList(KeyFollower):
+class CompleteList(KeyFollower, Participant):
     """Lets an executor run only its listed keys, and restarts those whose version changes."""
 
     def __init__(
@@ -84,13 +88,30 @@ class CompleteList(KeyFollower):
         self._last_versions: dict[str, object] = {}  # from when they were listed
         self._unlisted_in_table: set[str] = set()  # of all executors
         self._last_comparison: object = None  # for which that set is valid
-        components.connect_key_list(
-            may_start=self._may_start,
-            warning=self.problems.text,
-            notice=lambda: self._versions.notice,
-            report=self._reports.build,
-            on_response=self._record_response,
-        )
+        self._runner.participants.add(self)
+
+    @override
+    def is_kept(self, _key: str, /) -> bool:
+        return True
+
+    @override
+    def warning(self) -> str:
+        return self.problems.text()
+
+    @override
+    def notice(self) -> str:
+        return self._versions.notice
+
+    @override
+    def add_to(self, heartbeat: Heartbeat) -> Heartbeat:
+        return replace(heartbeat, key_list=self._reports.build() or UNSET)
+
+    @override
+    def follow(self, heartbeat: Heartbeat, response: HeartbeatAnswer) -> None:
+        if heartbeat.key_list is not UNSET:
+            now = asyncio.get_running_loop().time()
+            self._reports.record_response(heartbeat.key_list, set(response.listed_elsewhere), now)
+            self._start_allowed()
 
     def setup_problem(self) -> str:
         """Return what suggests that this executor's settings keep it from following the list."""
@@ -113,7 +134,8 @@ class CompleteList(KeyFollower):
         must_stay = key in self._holds.held_keys or key in self._unremovable_keys
         return must_stay and key in self._reports.listed_nowhere
 
-    def _may_start(self, key: str) -> bool:
+    @override
+    def may_start(self, key: str, /) -> bool:
         if self._is_allowed(key):
             return True
         if key not in self._waiting_keys:
@@ -128,11 +150,6 @@ class CompleteList(KeyFollower):
             self._runner.feed(TimePassed())
             if not self._waiting_keys:
                 self._read_due.clear()
-
-    def _record_response(self, sent: KeyListReport, listed_elsewhere: list[str]) -> None:
-        now = asyncio.get_running_loop().time()
-        self._reports.record_response(sent, set(listed_elsewhere), now)
-        self._start_allowed()
 
     def _assigned(self) -> Mapping[str, tuple[int, str]]:
         """Return the epoch and desired state of each key that is assigned to this executor."""

@@ -8,14 +8,14 @@ import asyncio
 import logging
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, NamedTuple
 
 from msgspec import UNSET, UnsetType
 
 from shard_coordinator.executor.loads.job_slots import JobSlots
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
-from shard_coordinator.executor.loads.request_slots import RequestSlots
+from shard_coordinator.ownership.participants import Participant
 from shard_coordinator.wire.protocol import ProcessSignals
 
 BacklogCallback = Callable[[], float]
@@ -45,21 +45,26 @@ class ProcessMonitor:
         paused_s: Callable[[], float] = lambda: 0.0,
         *,
         move_cost_s: float = 0.0,
+        participants: Iterable[Participant] = (),
     ) -> None:
         self.move_cost_s: Final = move_cost_s
         self._paused_s: Final = paused_s
         self.recorded: Final = recorded
         self._clock: Final = clock
         self._backlog: Final = backlog
-        self.job_backlog: Callable[[], int] = lambda: 0  # the overdue runs of scheduled jobs
+        self._job_backlog: Callable[[], int] = lambda: 0
         self.job_slots: JobSlots | None = None
-        self.request_slots: RequestSlots | None = None
+        self._participants: Final = participants
         self._cpu_clock: Final = cpu_clock
         self._cpu_s = cpu_clock()
         self._since = clock()
         self._lag_s = 0.0
         # The busy ratio covers the time between two readings, and so includes the round trip.
         self._reading = self._acknowledged = self._earlier = _Reading(self._since, self._cpu_s)
+
+    def add_jobs(self, backlog: Callable[[], int], slots: JobSlots | None) -> None:
+        """Also report the overdue runs of scheduled jobs, and their slots."""
+        self._job_backlog, self.job_slots = backlog, slots
 
     def observe_lag(self, lag_s: float) -> None:
         """Record how late a timer fired."""
@@ -70,10 +75,11 @@ class ProcessMonitor:
         window_s = now - self._since
         used_s = max(0.0, self._cpu_clock() - self._cpu_s)
         backlog = self._read_backlog()
-        if overdue := self.job_backlog():
+        if overdue := self._job_backlog():
             backlog = (backlog or 0.0) + overdue
-        if self.request_slots is not None and (waiting := self.request_slots.backlog()) is not None:
-            backlog = (backlog or 0.0) + waiting
+        for participant in self._participants:
+            if (waiting := participant.backlog()) is not None:
+                backlog = (backlog or 0.0) + waiting
         return ProcessSignals(
             cpu_cores=used_s / window_s if window_s > 0.0 else UNSET,
             event_loop_lag_s=self._lag_s,

@@ -1,18 +1,32 @@
 """Relates a recorder's measurements to the CPU that the process may use."""
 
+import abc
 import math
 import os
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from shard_coordinator._support.user_code.anyio_threads import anyio_hook
-from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.ownership.participants import Participant
 from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 
 _GIL_CORES_MAX: Final = 1.5  # a process that uses more is not limited by the GIL
 _LIMIT_INTERVAL_S: Final = 30.0  # a container can be resized
 _LIMIT_BUSY_S: Final = 1.0  # a busy worker reads its limit again after this much work
+
+
+class SlotCapacity(Participant, abc.ABC):
+    """A participant whose slots can replace cores as the unit of the loads and the capacity."""
+
+    count: int
+    is_capacity: bool
+    held_s: float
+    """The total time for which slots were held, as of the last `measure`."""
+
+    @abc.abstractmethod
+    def measure(self, cpu_loads: Mapping[str, float], busy_s: float) -> Mapping[str, float]:
+        """Return the seconds to charge to each shard. The process was busy for `busy_s`."""
 
 
 class RecordedLoad:
@@ -24,11 +38,12 @@ class RecordedLoad:
         namespace: str,
         capacity: float,
         cpu_limit: Callable[[], float] | None,
+        participants: Iterable[Participant] = (),
     ) -> None:
         self.is_simulated: Final = cpu_limit is None
         self.is_cpu_only = False
         """Whether to report as executors do that measure only CPU time, and know of no limit."""
-        self.slots: RequestSlots | None = None
+        self._participants: Final = participants
         self._recorder: Final = recorder
         self._namespace: Final = namespace
         self._declared: Final = capacity
@@ -44,8 +59,13 @@ class RecordedLoad:
         return float(self.slot_count) or self._cores
 
     @property
+    def slots(self) -> SlotCapacity | None:
+        """The participant that has slots, if any."""
+        return next((one for one in self._participants if isinstance(one, SlotCapacity)), None)
+
+    @property
     def slot_count(self) -> int:
-        """The slots for requests if loads are in that unit, or else 0."""
+        """The number of slots if loads are in that unit, or else 0."""
         return self.slots.count if self.slots is not None and self.slots.is_capacity else 0
 
     @property

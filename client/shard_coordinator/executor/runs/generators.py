@@ -16,8 +16,8 @@ from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors
+from shard_coordinator.ownership.activity import VALUE_LOST
 from shard_coordinator.ownership.shard import Shard
-from shard_coordinator.ownership.store_reports import VALUE_LOST
 
 ShardGenerator = Callable[[Shard], AsyncIterator[None] | Iterator[None]]
 

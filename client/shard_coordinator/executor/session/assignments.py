@@ -247,6 +247,7 @@ class AckSender:
         *,
         incarnation: Callable[[], str],
         idle_timeout_s: Callable[[str, int], float | None],
+        new_timeout_s: Callable[[], float],
         may_confirm: Callable[[], bool],
         rng: random.Random,
         on_closed: Callable[[], object],
@@ -255,8 +256,7 @@ class AckSender:
         self._connection: Final = connection
         self._incarnation: Final = incarnation
         self._idle_timeout_s: Final = idle_timeout_s  # by key and epoch; None if the shard is kept
-        self.new_timeout_s = 0.0
-        """If not 0, a key that has never started ends after so long without a lookup."""
+        self._new_timeout_s: Final = new_timeout_s  # see `Participant.new_timeout_s`
         self._rng: Final = rng
         self._on_closed: Final = on_closed
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
@@ -363,7 +363,7 @@ class AckSender:
 
     def _failed_start(self, ack: Acknowledge) -> FailedStart:
         idle_s = self._idle_timeout_s(ack.key, ack.epoch)
-        timeouts_s = () if idle_s is None else (idle_s, self.new_timeout_s)
+        timeouts_s = () if idle_s is None else (idle_s, self._new_timeout_s())
         return FailedStart(ack.key, ack.epoch, ack.error, ack.fence_epoch, *timeouts_s)
 
     def _drop(self, batch: list[Acknowledge | FailedStop]) -> None:

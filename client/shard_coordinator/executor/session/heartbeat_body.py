@@ -16,7 +16,7 @@ from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.ownership.activity import Activity
-from shard_coordinator.wire.protocol import Heartbeat, KeyListReport, ProcessSignals
+from shard_coordinator.wire.protocol import Heartbeat, ProcessSignals
 from shard_coordinator.wire.traffic import Traffic, bounded
 
 _log: Final = logging.getLogger("shard_coordinator.heartbeats")
@@ -37,13 +37,6 @@ class HeartbeatBody:
         other_work: Activity | None,
         traffic: Callable[[], Traffic] | None,
     ) -> None:
-        # `Components.connect_key_list` sets the next four.
-        self.warning: Callable[[], str] = lambda: ""  # returns a problem that operators should see
-        self.key_list: Callable[[], KeyListReport | None] = lambda: None
-        self.list_notice: Callable[[], str] = lambda: ""
-        self.on_key_list_response: Callable[[KeyListReport, list[str]], None] = lambda *_: None
-        self.refusal: Callable[[], str] = lambda: ""  # returns why the executor takes no shards
-        self.runs_tasks = False
         self.health_check: HealthCheck | None = None
         self.container: ContainerMemory | None = None
         self.wants_probe: Callable[[], bool] = bool  # asks the readiness check
@@ -51,7 +44,12 @@ class HeartbeatBody:
         self._runner: Final = runner
         self._monitor: Final = monitor
         self._other_work: Final = other_work
-        self._traffic: Final = traffic or runner.stores.traffic
+        self._traffic: Final = traffic or self._traffic_of_participants
+        self._participants: Final = runner.participants
+
+    def refusal(self) -> str:
+        """Return why the executor takes no shards, or ""."""
+        return next(filter(None, (one.refusal() for one in self._participants)), "")
 
     def with_profile(self, session: Heartbeat) -> Heartbeat:
         """Add the fields that every heartbeat needs to those of the lease."""
@@ -76,13 +74,15 @@ class HeartbeatBody:
         runner, waits, other = self._runner, self._runner.waits, self._other_work
         process = self._read_process(now)  # this also updates the capacity
         failing = runner.failures.report(now)
+        for participant in self._participants:
+            heartbeat = participant.add_to(heartbeat)
         return replace(
             heartbeat,
             capacity=self._capacity,
             process=process,
             stopping=runner.stopping(is_leaving=heartbeat.status == "leaving"),
             connected=[shard.key for shard in runner.in_use() if shard.activity.is_connected],
-            runs_tasks=self.runs_tasks,
+            runs_tasks=runner.runs_tasks,
             wants_probe=self.wants_probe(),
             traffic=self._read_traffic(),
             warning=self._warnings(),
@@ -93,7 +93,6 @@ class HeartbeatBody:
             jobs=heartbeat.jobs if runner.jobs is None else runner.jobs.report(),
             # An empty report says that tasks work here. Plain callbacks cannot tell that.
             failing=failing if runner.failures.is_in_use else UNSET,
-            key_list=self.key_list() or UNSET,
             busy=waits.busy(runner.in_use(), now),
             waiting=waits.waiting(now),
             interrupted=waits.interrupted,
@@ -120,11 +119,15 @@ class HeartbeatBody:
 
     def _warnings(self) -> str:
         of_memory = "" if self._runner.memory is None else self._runner.memory.warning
-        return join_texts([self.warning(), self._runner.stores.warning(), of_memory])
+        return join_texts([*(one.warning() for one in self._participants), of_memory])
 
     def _notices(self, lock: NameLock | None) -> str:
         of_lock = "" if lock is None else lock.notice()
-        return join_texts([self.refusal(), self.list_notice(), *self._runner.notices(), of_lock])
+        of_participants = (one.notice() for one in self._participants)
+        return join_texts([self.refusal(), *of_participants, *self._runner.notices(), of_lock])
+
+    def _traffic_of_participants(self) -> Traffic | None:
+        return next(filter(None, (one.traffic() for one in self._participants)), None)
 
     def _read_traffic(self) -> Traffic | UnsetType:
         try:
@@ -140,7 +143,7 @@ class HeartbeatBody:
         if self.health_check is None or not self.health_check.is_failing:
             return traffic
         own = traffic or Traffic()
-        unsaved_s = self._runner.stores.unsaved_s()
+        unsaved_s = max((one.unsaved_s() for one in self._participants), default=0.0)
         return replace(own, unsaved_s=unsaved_s) if unsaved_s > own.unsaved_s else traffic
 
 

@@ -6,6 +6,7 @@
 import asyncio
 import contextlib
 import logging
+import math
 import os
 import random
 import shlex
@@ -21,6 +22,7 @@ from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.report_schedule import Report
 from shard_coordinator.executor.loads.shard_reports import ShardReports
 from shard_coordinator.executor.session.cut_off import CutOff, cut_off_cause
+from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.heartbeat_body import HeartbeatBody
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -131,6 +133,16 @@ class HeartbeatSender:
         self._is_leaving = True
         self._back_within_s = UNSET if back_within_s is None else back_within_s
         self._wakeup.set()
+
+    def follow_health(self, check: HealthCheck, requests_s: float = math.inf) -> None:
+        """Report the check's results. While it fails, a move gives requests only `requests_s`."""
+
+        def follow() -> None:
+            self._runner.waits.set_unhealthy(check.failing_since, requests_s)
+            self.send_now()
+
+        self.body.health_check, check.on_change = check, follow
+        follow()
 
     def send_now(self) -> None:
         """Send the next heartbeat now."""
@@ -269,8 +281,8 @@ class HeartbeatSender:
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
         )
         self._runner.give_up(renewal.give_up)
-        if heartbeat.key_list is not UNSET:
-            self.body.on_key_list_response(heartbeat.key_list, renewal.listed_elsewhere)
+        for participant in self._runner.participants:
+            participant.follow(heartbeat, renewal)
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()

@@ -57,8 +57,6 @@ class RetirementReporter:
         min_idle_s: float | None,
         clock: Callable[[], float],
     ) -> None:
-        self.is_state_stored = False
-        """Whether a `Stored` is all the state, so that an early end loses nothing."""
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
@@ -103,7 +101,8 @@ class RetirementReporter:
     @property
     def may_give_up_places(self) -> bool:
         """Whether idle shards may end for others at the limit on their number."""
-        return self._has_min_idle or (self.is_state_stored and bool(self._runner.idle_ttl_s))
+        is_state_stored = any(one.stores_all_state for one in self._runner.participants)
+        return self._has_min_idle or (is_state_stored and bool(self._runner.idle_ttl_s))
 
     def make_room(self, keep: int) -> None:
         """End the least recently used shards beyond this number, if idle shards may end."""

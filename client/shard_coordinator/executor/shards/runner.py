@@ -51,9 +51,9 @@ from shard_coordinator.executor.shards.start_queue import StartQueue
 from shard_coordinator.executor.shards.stop_queue import StopQueue
 from shard_coordinator.executor.shards.work import Step, WorkWaits
 from shard_coordinator.ownership.lease import Lease, LeaseState
+from shard_coordinator.ownership.participants import Participants
 from shard_coordinator.ownership.shard import HandleState, Shard
-from shard_coordinator.ownership.store_reports import StoreReports
-from shard_coordinator.wire.protocol import Cursor, EpochRef, FailedStop, StopFailure
+from shard_coordinator.wire.protocol import Cursor, EpochRef, FailedStop, Failures, StopFailure
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 
@@ -85,6 +85,7 @@ class ShardRunner:
         namespace: str,
         code: ShardCode,
         failures: FailureLog,
+        participants: Participants,
         *,
         clock: Callable[[], float],
         concurrency_max: int,
@@ -105,13 +106,17 @@ class ShardRunner:
         self.reconciler: Final = Reconciler(
             has_prepare=code.on_prepare is not None, queued=self.stops.keys
         )
+        self.reconciler.may_start = lambda key: all(one.may_start(key) for one in participants)
+        self.participants: Final = participants
         self.failures: Final = failures
         failures.is_in_use = code.on_start is None
         self.lease = Lease()
         self.changed: Final = asyncio.Event()  # set after each event; the waiter clears it
         self.cursor_changed: Final = asyncio.Event()  # wakes the assignment poller
         self.starts: Final = Waiters(self._expect)  # woken when their shard has started
-        self.waits: Final = WorkWaits(finish_timeout_s, self.starts.wake, self._report_waiting)
+        self.waits: Final = WorkWaits(
+            finish_timeout_s, self.starts.wake, self._report_waiting, self._move_wait_s
+        )
         self._on_waiting: Final = on_waiting  # called when another stop waits for long work
         self._waiting_report: asyncio.TimerHandle | None = None
         self._slow_starts: Final[dict[str, Callable[[], None]]] = {}
@@ -120,7 +125,6 @@ class ShardRunner:
         self._lost_epoch = 0  # the highest of the shards that were here when a lease ended
         self.assignment_awaited: Final = asyncio.Event()  # lets the poller skip its rate limit
         self.idle_ttl_s = self._own_idle_ttl_s = idle_timeout_s
-        self.is_kept: Callable[[str], bool] = lambda _key: False  # see `Activity.is_kept`
         self.retirement_due: Final = asyncio.Event()  # wakes the retirement reporter
         self.loop_notice: Callable[[], str] = lambda: (
             ""
@@ -128,7 +132,6 @@ class ShardRunner:
         self.pauses: Final = MovePauses()
         self.jobs: ScheduledJobs | None = None
         self.memory: MeasuredMemory | None = None
-        self.stores: Final = StoreReports()
         self.finished: Final[deque[Shard]] = deque()  # any thread appends to it
         self._namespace: Final = namespace
         self._code: Final = code
@@ -146,6 +149,25 @@ class ShardRunner:
         self._start_queue: Final = StartQueue(concurrency_max)
         self.pacer: Final = Pacer(clock, lambda: self.lease.is_renewal_due(clock()))
         self._timer_changed: Final = asyncio.Event()
+
+    def add_jobs(self, jobs: ScheduledJobs, failures: Callable[[], dict[str, Failures]]) -> None:
+        """Run scheduled jobs for each shard, and report their failures."""
+        self.jobs = jobs
+        self.failures.is_in_use, self.failures.of_jobs = True, failures
+
+    @property
+    def runs_tasks(self) -> bool:
+        """Whether the shards have a task or jobs, for whose work their stops wait."""
+        return self._code.has_task or self.jobs is not None
+
+    def is_kept(self, key: str) -> bool:
+        """Whether a list of keys keeps the shard, however long it is idle."""
+        return any(one.is_kept(key) for one in self.participants)
+
+    def _move_wait_s(self) -> float:
+        wait_s = max((one.move_wait_s() for one in self.participants), default=0.0)
+        # Heartbeats do not report that wait, so it counts toward the time for the release.
+        return min(wait_s, self.stops.release_timeout_s / 3)
 
     def revoke_in_child(self) -> None:
         """Keep a forked child from acting on its parent's shards."""
@@ -603,7 +625,7 @@ class ShardRunner:
         state.on_finish = partial(self._queue_finished, asyncio.get_running_loop())
         state.on_failure = self._report_crash
         state.on_measurement = self.held.note_figure
-        state.stores = self.stores
+        state.participants = self.participants
         handle = Shard(self._namespace, state, self._clock)
         handle.activity.is_kept = partial(self.is_kept, key)
         handle.activity.on_begin = partial(self._used.add, key)

@@ -490,6 +490,7 @@ class WorkWaits:
         limit_s: float | None,
         on_reopen: Callable[[str], object],
         on_waiting: Callable[[], object],
+        move_wait_s: Callable[[], float] = lambda: 0.0,
     ) -> None:
         if limit_s is not None and not 0 <= limit_s < math.inf:
             raise ValueError(f"finish_timeout_s must be 0 or more seconds, got {limit_s!r}")
@@ -503,7 +504,7 @@ class WorkWaits:
         """False once an exit has no time left for the uses of stored state."""
         self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
         """Since when `health` has failed, and how long a move then waits for requests."""
-        self.move_wait_s: Callable[[], float] = lambda: 0.0
+        self.move_wait_s: Final = move_wait_s
         """For how much longer than usual a move may now wait for work, with its shard paused."""
         self.interrupted = 0
         """The requests and blocks that were interrupted, and that no heartbeat has reported yet."""
@@ -529,6 +530,10 @@ class WorkWaits:
         self.limits = self.limits._replace(exit_began_at=now, exit_s=timeout_s)
         for shard in self._waits:
             shard.activity.notify()
+
+    def end_messages_at(self, at: float, backlogs_at: float = NEVER) -> None:
+        """Let no message delay a stop beyond `at`, nor a backlog beyond its time."""
+        self.messages_end_at, self.backlogs_end_at = at, backlogs_at
 
     def set_unhealthy(self, failing_since: float, requests_s: float) -> None:
         """Shorten the waits for requests, or restore them if `failing_since` is `NEVER`."""

@@ -4,9 +4,9 @@ import pytest
 from msgspec import UNSET
 
 from shard_coordinator import LoadRecorder
+from shard_coordinator.asgi.worker.request_slots import RequestSlots
 from shard_coordinator.executor.loads.process_monitor import ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
-from shard_coordinator.executor.loads.request_slots import RequestSlots
 from shard_coordinator.wire.protocol import UNDECLARED_CAPACITY
 from tests.client.handles import ManualClock
 
@@ -17,9 +17,8 @@ def report(*, held, cpu, do_all_have_slots=True, cores=UNDECLARED_CAPACITY):
     recorder.take = lambda _namespace: cpu if clock.now else {}
     slots = RequestSlots(8, take_held_time=lambda: held if clock.now else {}, waiting=lambda: 5)
     slots.set_capacity(is_capacity=do_all_have_slots)
-    recorded = RecordedLoad(recorder, "web", cores, lambda: 4.0)
-    monitor = ProcessMonitor(clock, cpu_clock=lambda: 0.0, recorded=recorded)
-    monitor.request_slots = recorded.slots = slots
+    recorded = RecordedLoad(recorder, "web", cores, lambda: 4.0, [slots])
+    monitor = ProcessMonitor(clock, cpu_clock=lambda: 0.0, recorded=recorded, participants=[slots])
     monitor.read(0.0)
     clock.now = 2.0
     signals = monitor.read(2.0)

@@ -10,16 +10,15 @@ import math
 from collections.abc import Callable
 from typing import Any, Final, Protocol
 
+from shard_coordinator.ownership.participants import Participant
+from shard_coordinator.ownership.shard import Shard, participants_of
 from shard_coordinator.wire.traffic import Traffic
 
 _WARN_AFTER_S: Final = 10.0  # a database's restart or switchover usually takes less
 
-VALUE_LOST: Final = "the stored value can no longer be saved"
-"""The message with which a store cancels the task that uses such a value."""
-
 
 class Store(Protocol):
-    """What an executor needs of a store."""
+    """What the reports need of a store."""
 
     def watch(self) -> None:
         """Keep testing the store until `unwatch`, even while no shard has it open."""
@@ -34,12 +33,19 @@ class Store(Protocol):
         """Return the store's health and the figures of its keys."""
 
 
-class StoreReports:
+def store_reports(shard: Shard) -> StoreReports | None:
+    """Return where the shard's stores report their health. None without an executor."""
+    if (participants := participants_of(shard)) is None:
+        return None
+    return participants.get_or_add(StoreReports(participants.on_state_open))
+
+
+class StoreReports(Participant):
     """The stores of one executor."""
 
-    def __init__(self) -> None:
+    def __init__(self, on_open: Callable[[], object]) -> None:
         self._explanations: Final[dict[object, list[Callable[[Any], str]]]] = {}  # by shard
-        self.on_open: Callable[[], object] = lambda: None
+        self._on_open: Final = on_open
         self._open: Final[set[tuple[Store, str]]] = set()
         self._shards: Final[dict[Store, set[str]]] = {}  # of the stores that have a probe
         self._shared: list[Store] = []
@@ -48,7 +54,7 @@ class StoreReports:
     def add(self, store: Store, shard: str, *, has_probe: bool) -> None:
         """Record that a shard has opened the store."""
         self._open.add((store, shard))
-        self.on_open()
+        self._on_open()
         # Without a probe, an outage looks the same as a `load` that raises for unknown keys.
         if has_probe:
             self._shards.setdefault(store, set()).add(shard)

@@ -13,10 +13,12 @@ slots and the queue are reported only while all workers of the namespace have sl
 """
 
 from collections.abc import Callable, Mapping
-from typing import Final
+from typing import Final, override
+
+from shard_coordinator.executor.loads.recorded_load import SlotCapacity
 
 
-class RequestSlots:
+class RequestSlots(SlotCapacity):
     """What heartbeats say about one worker's slots."""
 
     def __init__(
@@ -25,29 +27,35 @@ class RequestSlots:
         *,
         take_held_time: Callable[[], Mapping[str | None, float]],
         waiting: Callable[[], int],
+        move_wait_s: Callable[[], float] = lambda: 0.0,
+        on_change: Callable[[], object] = lambda: None,
     ) -> None:
         """`take_held_time` returns seconds by shard key, with None for requests without a shard."""
-        self.count: Final = count
+        self.count = count
         self.is_capacity = False
         """Whether all other workers are known to have slots too."""
-        self.on_change: Callable[[], object] = lambda: None
         self.held_s = 0.0
-        """The total time for which slots were held, as of the last `measure`."""
         self._take_held_time: Final = take_held_time
         self._waiting: Final = waiting
+        self._move_wait_s: Final = move_wait_s
+        self._on_change: Final = on_change
 
     def set_capacity(self, *, is_capacity: bool) -> None:
         """Set `is_capacity`. The leader learns of it at once, since capacities are also weights."""
         if is_capacity != self.is_capacity:
             self.is_capacity = is_capacity
-            self.on_change()
+            self._on_change()
 
+    @override
+    def move_wait_s(self) -> float:
+        return self._move_wait_s()
+
+    @override
     def backlog(self) -> int | None:
-        """Return the number of waiting requests, if it is to be reported."""
         return self._waiting() if self.is_capacity else None
 
+    @override
     def measure(self, cpu_loads: Mapping[str, float], busy_s: float) -> Mapping[str, float]:
-        """Return the seconds to charge to each shard. The process was busy for `busy_s`."""
         held = self._take_held_time()
         held_s, cpu_s = sum(held.values()), sum(cpu_loads.values())
         self.held_s += held_s
