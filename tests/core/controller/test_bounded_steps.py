@@ -172,7 +172,7 @@ def test_a_placement_that_needs_too_many_tries_continues_in_later_steps(monkeypa
 
 
 def test_no_shard_is_retried_before_its_failure_is_recorded(monkeypatch):
-    for module in ("health.retries", "controller.failures.retries_elsewhere"):
+    for module in ("failures.health.retries", "failures.decisions.retries_elsewhere"):
         monkeypatch.setattr(f"coordinator.core.{module}.SLICE_SHARDS", 3)
     monkeypatch.setattr(
         "coordinator.core.failures.decisions.failed_starts_and_tasks.REVIEWED_MAX", 3
