@@ -17,8 +17,8 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls import ForwardedPoll, PollExchange
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
+from shard_coordinator.asgi.sockets.message_hold import MessageHold
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
-from shard_coordinator.executor.shards.message_hold import MessageHold
 from shard_coordinator.ownership.activity import Activity
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")

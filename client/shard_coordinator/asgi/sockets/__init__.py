@@ -1,6 +1,6 @@
 """How a stop ends the WebSockets whose handlers run in this worker. Begin with `exchange`.
 
-A stop passes through the stages of `executor/shards/message_hold.py`. These rules complete them:
+A stop passes through the stages of `message_hold`. These rules complete them:
 
 - An HTTP request is served meanwhile, unless the stop's time is running out, or another request has
   run for a second during an exit. If one still runs 5 s after the last message, the sockets are

@@ -27,10 +27,10 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.sockets.calls import CallTimeoutError, SocketCalls
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.inbox import SocketInbox
+from shard_coordinator.asgi.sockets.message_hold import Served, Socket
 from shard_coordinator.asgi.sockets.tasks import Role, SocketTasks
 from shard_coordinator.asgi.sockets.traffic import SocketTraffic
 from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, QUICK_MESSAGE_S
-from shard_coordinator.executor.shards.message_hold import Served, Socket
 from shard_coordinator.ownership.load import Busy
 from shard_coordinator.ownership.shard import Shard
 

@@ -9,7 +9,7 @@ A web worker whose requests queue for its slots needs its busy keys to move, and
 a request running. It grants a `move_wait_s`: work counts as recent for so much longer, and a pause
 may last as long. The paused requests would have waited in the queue anyway.
 
-At that moment, a `MessageHold` lets the shard's WebSockets finish their messages. If one is slow,
+At that moment, a `Hold` lets the shard's connections finish their messages. If one is slow,
 the shard serves requests again, and the stop gives up its turn, because an exit has no time to wait
 for one room after another. The stop then needs a second moment without work.
 
@@ -49,7 +49,7 @@ from shard_coordinator.executor.deadlines import (
     unhealthy_deadlines,
 )
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.executor.shards.message_hold import MessageHold, Socket
+from shard_coordinator.executor.shards.holds import NO_HOLD, HeldUse, Hold
 from shard_coordinator.ownership.activity import Activity, Block, Use
 from shard_coordinator.ownership.shard import Shard, lease_ends_at
 from shard_coordinator.wire.protocol import Work
@@ -93,7 +93,7 @@ class WorkWait:
         self._pause_again_at = -math.inf
         self._awaited: Mapping[object, float] = {}  # the work that must end before the next pause
         self._longest_s = 0.0  # the longest duration seen among that work
-        self._hold: Final = MessageHold(shard.activity)
+        self._hold = NO_HOLD  # until `_find_hold` finds a connection that needs one
         self._failed_holds = 0  # those that other work has outlasted
         self._declined_until = -math.inf
         self._is_reported = False
@@ -237,7 +237,7 @@ class WorkWait:
         step = self._review_work(work, now, has_turn=has_turn)
         if step is Step.WAIT and now >= self._hold.finished_at + _PAUSE_MAX_S:
             self._failed_holds += self._hold.is_active
-            # If the work is part of a message, the socket's next one would only begin more.
+            # If the work is part of a message, the connection's next one would only begin more.
             self._hold.release(only_idle=True)
         return step
 
@@ -295,9 +295,17 @@ class WorkWait:
         self._end_pause()
         return Step.WAIT
 
+    def _find_hold(self) -> Hold:
+        """Return the hold, which the first connection that needs one supplies."""
+        if self._hold is NO_HOLD:
+            uses = (use for use in self._activity.requests() if isinstance(use, HeldUse))
+            if (use := next(uses, None)) is not None:
+                self._hold = use.new_hold(self._activity)
+        return self._hold
+
     def _must_hold_early(self, now: float) -> bool:
         """Whether the wait for a turn and that for a message would add up during an exit."""
-        return self._waits.limits.exit_began_at < NEVER and self._hold.has_slow_message(now)
+        return self._waits.limits.exit_began_at < NEVER and self._find_hold().has_slow_message(now)
 
     def _hold_messages(self, now: float) -> None:
         interrupt_at = self._interrupt_at(None, min(now, self._hold.began_at))
@@ -305,7 +313,7 @@ class WorkWait:
         limited_since = max(min(now, self._hold.began_at), self._required_at)
         # An unhealthy worker probably fails each message, and a closed shard serves nobody else.
         unhealthy_at = self._waits.failing_since + HEALTH_GRACE_S
-        self._hold.update(
+        self._find_hold().update(
             now,
             until=min(interrupt_at, self._waits.messages_end_at),
             is_exiting=exit_began_at < NEVER,
@@ -316,7 +324,7 @@ class WorkWait:
 
     def _wait_for_messages(self, work: Mapping[object, float], now: float) -> Step:
         self._report_if_long(now)
-        others = {use: at for use, at in work.items() if not isinstance(use, Socket)}
+        others = {use: at for use, at in work.items() if not isinstance(use, HeldUse)}
         if now >= self._close_at(others):
             # Only a pause follows for now, because a message may still begin a block.
             self._closed_at = min(self._closed_at, now)
@@ -330,7 +338,7 @@ class WorkWait:
         return Step.PAUSE if is_brief else Step.WAIT
 
     def _has_time_for_requests(self, now: float) -> bool:
-        # Requests that wait for a socket's next message would outlast every hold.
+        # Requests that wait for a connection's next message would outlast every hold.
         if self._failed_holds >= _FAILED_HOLDS_MAX and not self._hold.serves_all:
             return False
         return now < min(self._closed_at, self._waits.messages_end_at - LONG_WORK_S)
@@ -402,7 +410,7 @@ class WorkWait:
             return None
         if self._hold.is_active:
             if self._required_at == NEVER:
-                is_long = _has_busy_socket(self._shard)
+                is_long = _has_busy_connection(self._shard)
             else:
                 is_long = now >= self._hold.began_at + MESSAGE_S + CLEANUP_S
             ends_at = self._interrupt_at(None, self._hold.began_at)
@@ -443,9 +451,9 @@ class WorkWait:
             # An unhealthy worker's requests have less time, also those that ignore a cancellation.
             work_ends_at = max(map(self._interrupt_at, work, work.values()), default=began_at)
             interrupt_at = min(deadlines.interrupt_at, work_ends_at) if work else began_at
-            sockets = [use for use in uses if isinstance(use, Socket)]
+            held = [use for use in uses if isinstance(use, HeldUse)]
             # A poll that has just left its block still needs a moment for its response.
-            if (had_work and not work) or any(socket.is_queued for socket in sockets):
+            if (had_work and not work) or any(use.is_queued for use in held):
                 told_at = now
             had_work = bool(work)
             if connections := [use for use in uses if use not in work]:
@@ -463,14 +471,14 @@ class WorkWait:
             if now >= interrupted_at:
                 self._interrupt(uses, has_lease=now < deadlines.save_at)
             elif now >= self._notice_by():
-                self._cancel(socket for socket in sockets if socket.has_missed_close)
+                self._cancel(use for use in held if use.has_missed_close)
             next_at = interrupt_at if interrupted_at == NEVER else interrupted_at + CLEANUP_S
             wait_s = min(next_at - now, *(use.changes_in_s for use in uses))
             await activity.wait_for_change(uses, wait_s)
         return True
 
     def _notice_by(self) -> float:
-        """Return when an exit cancels the handlers that have not noticed their socket's close.
+        """Return when an exit cancels the handlers that have not noticed their connection's close.
 
         One that only sends may never do so. A further second for each turn of stops, after the wait
         for its message, would leave no time to save before Docker kills the process.
@@ -497,9 +505,9 @@ class WorkWaits:
         self._is_limit_given = limit_s is not None
         self.limits = StopLimits(finish_s=_FINISH_S if limit_s is None else limit_s)
         self.messages_end_at = NEVER
-        """When an exit must save, whatever WebSockets are doing."""
+        """When an exit must save, whatever connections are doing."""
         self.backlogs_end_at = NEVER
-        """When an exit drops the messages that WebSockets have queued, so that it can save."""
+        """When an exit drops the messages that connections have queued, so that it can save."""
         self.may_spare = True
         """False once an exit has no time left for the uses of stored state."""
         self.failing_since, self.unhealthy_requests_s = NEVER, math.inf
@@ -564,7 +572,7 @@ class WorkWaits:
         return [
             shard.key
             for shard in shards
-            if _has_long_work(shard, now, move_wait_s) or _has_busy_socket(shard)
+            if _has_long_work(shard, now, move_wait_s) or _has_busy_connection(shard)
         ]
 
     def waiting(self, now: float) -> dict[str, Work]:
@@ -595,9 +603,9 @@ def _has_long_work(shard: Shard, now: float, move_wait_s: float = 0.0) -> bool:
     return bool(work) and any(_is_long(use, now - at, move_wait_s) for use, at in work.items())
 
 
-def _has_busy_socket(shard: Shard) -> bool:
+def _has_busy_connection(shard: Shard) -> bool:
     uses = shard.activity.requests()
-    return any(isinstance(use, Socket) and use.is_busy for use in uses)
+    return any(isinstance(use, HeldUse) and use.is_busy for use in uses)
 
 
 def _has_unsaved_changes(shard: Shard) -> bool:

@@ -27,10 +27,11 @@ import abc
 import enum
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, override
 
 from shard_coordinator.executor.deadlines import CLEANUP_S, MESSAGE_S, NEVER, QUICK_MESSAGE_S
-from shard_coordinator.ownership.activity import Activity, Use
+from shard_coordinator.executor.shards.holds import HeldUse, Hold
+from shard_coordinator.ownership.activity import Activity
 
 _BACKLOG_S: Final = CLEANUP_S  # for an upload to catch up, because a close drops unread messages
 _FLUSH_S: Final = 0.005  # for a writer task to send the last response
@@ -46,8 +47,12 @@ class Served(enum.Enum):
     ALL = enum.auto()
 
 
-class Socket(Use):
+class Socket(HeldUse):
     """What a hold needs of a WebSocket."""
+
+    @override
+    def new_hold(self, activity: Activity) -> Hold:
+        return MessageHold(activity)
 
     @property
     @abc.abstractmethod
@@ -63,21 +68,6 @@ class Socket(Use):
     @abc.abstractmethod
     def outlasts_a_message(self) -> bool:
         """Whether a stop should wait for its backlog for longer than one message may take."""
-
-    @property
-    @abc.abstractmethod
-    def is_busy(self) -> bool:
-        """Whether it has a long backlog or a long message, which balancing must not cut."""
-
-    @property
-    @abc.abstractmethod
-    def is_queued(self) -> bool:
-        """Whether the handler waits for its turn to get the disconnect."""
-
-    @property
-    @abc.abstractmethod
-    def has_missed_close(self) -> bool:
-        """Whether a stop has closed it, and the handler is not about to call `receive`."""
 
     @abc.abstractmethod
     def limit_backlog(self, until: float, *, cut_at: float, admits_slow: bool) -> None:
@@ -96,7 +86,7 @@ class Socket(Use):
         """Undo `hold`."""
 
 
-class MessageHold:
+class MessageHold(Hold):
     """The hold of one activity's sockets. It lasts from the first `update` that finds a socket."""
 
     def __init__(self, activity: Activity) -> None:
@@ -107,30 +97,21 @@ class MessageHold:
         self._brief_until = NEVER
         self._served_until = NEVER  # the end of the first stage
         self._is_required = True
-        self.serves_all = False
-        """Whether it delays nobody for now, because it waits for a long backlog."""
-        self.began_at = NEVER
-        self.finished_at = -math.inf
-        """When the last message was answered. `NEVER` while one is awaited."""
 
-    @property
-    def is_active(self) -> bool:
-        """Whether the hold has begun, and was not released."""
-        return self.began_at < NEVER
-
+    @override
     def is_brief(self, now: float) -> bool:
-        """Whether the wait for the messages should still end in a moment."""
         return now < min(self._brief_until, self.finished_at)
 
     def keeps_open(self, socket: Socket, now: float) -> bool:
         """Whether a socket may still get a response, or the broadcast of a quick message."""
         return self.is_brief(now) or now < self._flushed_at.get(socket, now)
 
+    @override
     def has_slow_message(self, now: float) -> bool:
-        """Whether a hold that began now would not be brief."""
         arrivals = (socket.message_at for socket in self._sockets())
         return any(at is not None and _BRIEF_S <= now - at < MESSAGE_S for at in arrivals)
 
+    @override
     def update(
         self,
         now: float,
@@ -247,16 +228,16 @@ class MessageHold:
             if not self.keeps_open(socket, now):
                 socket.close_if_held(now)
 
+    @override
     def next_update_at(self, now: float) -> float:
-        """Return when `update` or `release` may have an effect without an event before."""
         if now < self.finished_at < NEVER:
             return self.finished_at
         if not self._held_at:
             return NEVER
         return min((at for at in self._flushed_at.values() if now < at), default=now + _CHECK_S)
 
+    @override
     def release(self, *, only_idle: bool = False) -> None:
-        """End the hold. With `only_idle`, a socket that is in a message needs a later call."""
         self.began_at, self.finished_at, self._awaited = NEVER, -math.inf, {}
         self._activity.holds_messages = self.serves_all = False
         for socket in list(self._held_at):
