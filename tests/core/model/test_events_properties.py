@@ -33,7 +33,8 @@ def reportable_state(namespace: NamespaceState) -> dict[object, object]:
     for key, shard in namespace.shards.items():
         location = (shard.state, shard.executor, shard.epoch, shard.target, shard.overdue)
         pin = (shard.pin, shard.pin_note, shard.pin_until_ms)
-        facts["shard", key] = (*location, *pin, shard.fate, shard.strikes)
+        park = (shard.fate, namespace.park_ends.get(key))
+        facts["shard", key] = (*location, *pin, *park, shard.strikes)
     for name, record in namespace.executors.items():
         status = (record.evicted, record.predecessor, record.given_up, record.profile.status)
         facts["executor", name] = (record.incarnation, *status)
