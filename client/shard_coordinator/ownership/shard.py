@@ -373,9 +373,10 @@ class Shard:
         it waits for them only as long as a drain does. The next lookup creates it again under a
         higher epoch.
 
-        A shard that is pinned or in a fixed namespace keeps running, and its task runs again with
-        the next request. The call has no effect once the shard is stopping. After a call during the
-        start, the shard serves for one second, for the requests that started it.
+        A shard that is pinned or in a fixed namespace keeps running. A pinned shard's task runs
+        again with the next request, as it would without the pin. The call has no effect once the
+        shard is stopping. After a call during the start, the shard serves for one second, for the
+        requests that started it.
         """
         state = self._state
         now, finished_at = self._clock(), self.activity.finished_at

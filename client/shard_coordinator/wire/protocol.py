@@ -336,6 +336,7 @@ class AcksAnswer(Struct, frozen=True):
 
     cursor: str = ""
     kept: list[str] = []  # the idle and finished shards that are exempt from retirement
+    pinned: list[str] = []  # the finished ones among those that would end without their pin
 
 
 class IdleOfferAnswer(Struct, frozen=True):

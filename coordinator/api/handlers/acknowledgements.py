@@ -22,6 +22,7 @@ from coordinator.core.failures.trackers.unasked import is_first_assignment
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.types import (
     Claim,
+    NamespaceKind,
 )
 from coordinator.core.rules.retirement import is_kept
 
@@ -64,7 +65,18 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
             idle = [claim for claim in idle if _is_new(ctx, claim.key)]
         kept += await _end_idle_shards(ctx, idle)
     cursor = ctx.cursor_of(ctx.namespace)
-    return ctx.respond(CursorResponse(cursor=cursor, kept=kept if ends_shards else UNSET))
+    pinned = _pinned(ctx) or UNSET
+    return ctx.respond(
+        CursorResponse(cursor=cursor, kept=kept if ends_shards else UNSET, pinned=pinned)
+    )
+
+
+def _pinned(ctx: RequestContext[AcksRequest]) -> list[str]:
+    """Return the finished shards that would end without their pin."""
+    namespace = ctx.namespace
+    if namespace.info.kind is NamespaceKind.FIXED:
+        return []
+    return [claim.key for claim in ctx.body.finished if claim.key in namespace.pinned]
 
 
 def _is_new(ctx: RequestContext[AcksRequest], key: str) -> bool:

@@ -188,6 +188,8 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     cursor: str  #: A revision that includes the change.
     kept: list[str] | UnsetType = UNSET
     """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
+    pinned: list[str] | UnsetType = UNSET
+    """The `finished` keys that are kept only because of a pin. Absent if there are none."""
     repeat_failed_stops: bool | UnsetType = UNSET  #: Never sent. Generated clients may name it.
 
 

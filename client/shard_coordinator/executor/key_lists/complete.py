@@ -293,11 +293,11 @@ class CompleteList(KeyFollower, Participant):
         ]
         for start in range(0, len(refs), BATCH_MAX):
             batch = refs[start : start + BATCH_MAX]
-            kept = await self._retirements.request_end(batch, is_idle=False)
-            if kept is None:
+            answer = await self._retirements.request_end(batch, is_idle=False)
+            if answer is None:
                 return
             for ref in batch:
-                if ref.key not in kept:
+                if ref.key not in answer.kept:
                     del self._missing[ref.key]  # another lookup may create it again
                 elif not self._is_strict:
                     self._unremovable_keys.add(ref.key)

@@ -12,7 +12,7 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from itertools import chain, filterfalse
 from operator import itemgetter
-from typing import Final
+from typing import Final, NamedTuple
 
 from shard_coordinator import errors
 from shard_coordinator._support.log_throttle import LogThrottle
@@ -42,6 +42,14 @@ _SWEEP_MAX_S: Final = 10.0
 SHORT_IDLE_S: Final = 0.5
 SHARDS_PER_S: Final = 10_000  # a sweep visits every shard, so large executors make room less often
 _EARLY_LOG_S: Final = 60.0  # between log lines about shards that end early
+
+
+class Exemptions(NamedTuple):
+    """The reported shards that the coordinator does not end."""
+
+    kept: frozenset[str] = frozenset()
+    pinned: frozenset[str] = frozenset()
+    """The finished ones among those that would end without their pin."""
 
 
 class RetirementReporter:
@@ -189,12 +197,12 @@ class RetirementReporter:
         self._finished = {shard: at for shard, at in self._finished.items() if holds(shard)}
         due = [shard for shard, at in self._finished.items() if at <= now and self._is_done(shard)]
         batch = self.next_batch(sorted(due, key=lambda shard: shard.activity.idle_s))
-        kept = await self._send(batch, is_idle=False)
+        answer = await self._send(batch, is_idle=False)
         for shard in batch:
-            self._finished[shard] = self._clock() + (_RETRY_S if kept is None else RELEASE_WAIT_S)
-            if kept is not None and shard.key in kept:
+            self._finished[shard] = self._clock() + (_RETRY_S if answer is None else RELEASE_WAIT_S)
+            if answer is not None and shard.key in answer.kept:
                 del self._finished[shard]
-                self._resume(shard)
+                self._resume(shard, is_pinned=shard.key in answer.pinned)
 
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""
@@ -205,14 +213,14 @@ class RetirementReporter:
         grace_s = FINISH_GRACE_S if activity.awaited_requests() else 0.0
         return self._clock() >= activity.finished_at + grace_s
 
-    def _resume(self, shard: Shard) -> None:
+    def _resume(self, shard: Shard, *, is_pinned: bool) -> None:
         _log.warning(
             "shard_not_finished namespace=%s shard=%r hint=%s",
             self._profile.namespace,
             shard.key,
             "it keeps running: it is pinned, its namespace is fixed, or a node is too old",
         )
-        self._runner.refuse_finish(shard)
+        self._runner.refuse_finish(shard, is_pinned=is_pinned)
 
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
@@ -277,7 +285,8 @@ class RetirementReporter:
             if shard.may_act()
             and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S, is_early=is_early)
         ]
-        kept = await self._send(batch, is_idle=True, is_early=is_early, only_new=only_new)
+        answer = await self._send(batch, is_idle=True, is_early=is_early, only_new=only_new)
+        kept = None if answer is None else answer.kept
         for shard in batch:
             if kept is None:
                 shard.activity.reopen()
@@ -310,20 +319,20 @@ class RetirementReporter:
 
     async def _send(
         self, batch: list[Shard], *, is_idle: bool, is_early: bool = False, only_new: bool = False
-    ) -> set[str] | None:
+    ) -> Exemptions | None:
         if not batch:
-            return set()
+            return Exemptions()
         refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
-        kept = await self.request_end(refs, is_idle=is_idle, is_early=is_early, only_new=only_new)
-        if kept is not None:
+        answer = await self.request_end(refs, is_idle=is_idle, is_early=is_early, only_new=only_new)
+        if answer is not None:
             until = self._clock() + RELEASE_WAIT_S
-            self._reported |= {shard: until for shard in batch if shard.key not in kept}
-        return kept
+            self._reported |= {shard: until for shard in batch if shard.key not in answer.kept}
+        return answer
 
     async def request_end(
         self, refs: list[EpochRef], *, is_idle: bool, is_early: bool = False, only_new: bool = False
-    ) -> set[str] | None:
-        """Report shards. Return the keys that are kept, or None if a retry may succeed."""
+    ) -> Exemptions | None:
+        """Report shards. Return those that stay, or None if a retry may succeed."""
         incarnation = self._incarnation()
         if is_idle:
             acks = Acks(incarnation, idle=refs, is_early=is_early, only_new=only_new)
@@ -332,10 +341,11 @@ class RetirementReporter:
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)
-            return set(decoded_answer(call, response).kept)
+            answer = decoded_answer(call, response)
+            return Exemptions(frozenset(answer.kept), frozenset(answer.pinned))
         except (errors.Invalid, errors.Conflict) as error:
             _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
-            return {ref.key for ref in refs}
+            return Exemptions(frozenset(ref.key for ref in refs))
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None

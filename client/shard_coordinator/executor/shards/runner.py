@@ -474,10 +474,10 @@ class ShardRunner:
         """Whether this run of the shard has completed its start and still may act."""
         return self.holds(handle) and self._shards[handle.key].state.is_started and handle.may_act()
 
-    def refuse_finish(self, handle: Shard) -> None:
+    def refuse_finish(self, handle: Shard, *, is_pinned: bool) -> None:
         """Let a shard that has called `finish` go on."""
         if self.holds(handle):
-            self._shards[handle.key].refuse_finish()
+            self._shards[handle.key].refuse_finish(is_pinned=is_pinned)
 
     def set_idle_ttl(self, ttl_s: float | None) -> None:
         """Set the policy's time for which a shard may be unused before it is reported."""

@@ -83,6 +83,7 @@ class ShardRun:
         self._state_run: Run | None = None  # likewise
         self._has_run_failed = False  # one of those has
         self.is_task_finished = False  # it has called `finish`, and no request has come since
+        self._is_kept_by_pin = False
         self._started_at = NEVER
         self._restart: asyncio.Task[None] | None = None
         self._wait: WorkWait | None = None
@@ -177,8 +178,9 @@ class ShardRun:
         if self._run is not None:
             await catch_callback(self._run.stop(), "task", self.handle)
 
-    def refuse_finish(self) -> None:
+    def refuse_finish(self, *, is_pinned: bool) -> None:
         """Serve again, because the coordinator keeps the shard."""
+        self._is_kept_by_pin = is_pinned
         if self._run is not None and not self.handle.activity.was_unlisted:
             self._run.note_refused_finish()
             self.is_task_finished |= self._restart is None or self._restart.done()
@@ -187,11 +189,13 @@ class ShardRun:
     def run_finished_task_again(self) -> None:
         """Note a request for a shard whose `finish` was refused. Thread-safe.
 
-        Elsewhere, that request would have created the shard again, and so have run its task. A
-        restart at the refusal would repeat a task that does its work once, without end.
+        Without a pin, that request would have created the shard again, and so have run its task.
+        In a fixed namespace no request does that, so a task there may rely on running only once. A
+        restart at the refusal would repeat such a task without end.
         """
-        self.is_task_finished = False
-        self.handle.activity.notify()
+        if self._is_kept_by_pin:
+            self.is_task_finished = False
+            self.handle.activity.notify()
 
     def _run_ended(self, run: Run, error: BaseException | None) -> None:
         shard = self.handle

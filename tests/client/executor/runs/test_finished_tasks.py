@@ -9,11 +9,8 @@ from tests.client.executor.runs.run_kinds import forever, new_executor
 
 
 @pytest.mark.parametrize("kind", ["task", "stops_itself"])
-@pytest.mark.parametrize("shard_count", [None, 1], ids=["pinned", "fixed"])
 @pytest.mark.parametrize("clean_up_s", [0, 2])
-async def test_after_a_refusal_it_runs_again_only_for_a_request(
-    kind, shard_count, clean_up_s, caplog
-):
+async def test_on_a_pinned_shard_it_runs_again_only_for_a_request(kind, clean_up_s, caplog):
     inbox, runs = asyncio.Queue(), []
 
     async def work(shard):
@@ -26,10 +23,10 @@ async def test_after_a_refusal_it_runs_again_only_for_a_request(
             await asyncio.sleep(clean_up_s)
 
     async with (
-        LocalCluster(shard_count=shard_count) as cluster,
+        LocalCluster() as cluster,
         new_executor(cluster, "a", work, kind, idle_timeout_s=10) as executor,
     ):
-        await cluster.place({"0": "a"}, is_pinned=shard_count is None)
+        await cluster.place({"0": "a"}, is_pinned=True)
         for item in ("first", "second"):
             await cluster.advance(30)
             with executor.owned("0").in_use():
@@ -40,22 +37,45 @@ async def test_after_a_refusal_it_runs_again_only_for_a_request(
     assert "shard_body_failed" not in caplog.text
 
 
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_in_a_fixed_namespace_no_request_repeats_it(is_pinned):
+    runs = []
+
+    async def work_once(shard):
+        runs.append(shard)
+        shard.finish()
+
+    async with (
+        LocalCluster(shard_count=1) as cluster,
+        new_executor(cluster, "a", work_once) as executor,
+    ):
+        if is_pinned:
+            async with cluster.operator() as operator:
+                await operator.pin_shard("test", "0", "a", reason="test")
+        for _ in range(3):
+            await cluster.advance(30)
+            assert executor.owned("0")
+    assert len(runs) == 1
+
+
 @pytest.mark.parametrize("event", ["request", "error", "a request's finish"])
 async def test_it_runs_again_at_once_if_something_happens_before_it_returns(event):
-    runs = []
+    runs, is_pinned = [], asyncio.Event()
 
     async def work(shard):
         runs.append(shard)
         if len(runs) > 1:
             await forever()
+        await is_pinned.wait()
         if event != "a request's finish":
             shard.finish()
         await asyncio.sleep(2)
         if event == "error":
             raise OSError("not saved")
 
-    async with LocalCluster(shard_count=1) as cluster, new_executor(cluster, "a", work) as executor:
-        await cluster.until(lambda: runs)
+    async with LocalCluster() as cluster, new_executor(cluster, "a", work) as executor:
+        await cluster.place({"0": "a"}, is_pinned=True)
+        is_pinned.set()
         await cluster.advance(1)
         if event == "request":
             assert executor.owned("0")
