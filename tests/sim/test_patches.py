@@ -23,7 +23,7 @@ FAILING_SEEDS = {
     "durable": (9, 10),
     "quarantine": (50, 65, 78, 118, 145, 155),
     "step-down": (123,),
-    "snapshot-cap": (3, 55),
+    "snapshot-cap": (20, 27),
     "reset-order": (106, 167),
     "prefix-match": (1, 2, 3),
 }
