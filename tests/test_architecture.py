@@ -71,6 +71,7 @@ def test_there_is_no_import_cycle(package: str) -> None:
     TopologicalSorter(imports).prepare()  # raises CycleError, which lists the cycle
 
 
+@pytest.mark.heavy
 def test_import_contracts_hold() -> None:
     """The contracts in .importlinter say which layer may import which."""
     command = [Path(sys.executable).with_name("lint-imports"), "--no-cache"]
@@ -112,6 +113,7 @@ def third_party_loaded_by(statement: str) -> set[str]:
     return packages - sys.stdlib_module_names
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("part", "its_dependencies"),
     [
@@ -144,6 +146,7 @@ def test_every_module_can_be_imported_and_is_documented() -> None:
 # Source conventions.
 
 
+@pytest.mark.heavy
 def test_every_module_has_a_docstring_and_no_assert_statement() -> None:
     """`python -O` removes assert statements, so the product must not rely on them."""
     for path in MODULES:
@@ -153,6 +156,7 @@ def test_every_module_has_a_docstring_and_no_assert_statement() -> None:
         assert asserts == []
 
 
+@pytest.mark.heavy
 def test_the_core_never_loops_directly_over_a_set() -> None:
     """A set's order differs between processes, so replicas would diverge. Sort it first."""
     offending = [

@@ -55,6 +55,7 @@ async def test_a_new_cluster_uses_the_newest_format_that_all_its_founders_read(n
         await cluster.stop_all()
 
 
+@pytest.mark.heavy
 async def test_a_new_command_waits_for_all_nodes_and_then_excludes_old_versions(
     cluster: MixedVersionCluster, caplog
 ):

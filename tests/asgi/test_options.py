@@ -99,6 +99,7 @@ async def test_a_wrong_option_fails_the_startup_of_fastapi():
     assert "one placeholder" in message["message"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_lasting", [False, True])
 async def test_only_a_lasting_403_of_a_proxy_fails_the_startup(monkeypatch, is_lasting):
     monkeypatch.setattr(proxies, "DENIAL_LASTS_S", 0.0 if is_lasting else 600.0)

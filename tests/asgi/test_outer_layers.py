@@ -34,6 +34,7 @@ async def serve_on_both(workers, build, path, **server_options):
     await until(lambda: workers["b"].counts.forwarded)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("prefix", ["", "/api"])
 @pytest.mark.parametrize("rest", ["members", "api-keys", "api/members"])
 async def test_litestar_removes_the_root_path_once(workers: WebWorkers, prefix, rest):
@@ -122,6 +123,7 @@ async def statuses(workers):
     return [(await workers.get("/k/x", via=via)).status for via in "ab"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", ["user", "auth", "session"])
 @pytest.mark.parametrize("framework", [in_fastapi, in_litestar])
 async def test_a_handler_that_needs_a_lost_identity_fails(workers: WebWorkers, framework, name):
@@ -129,6 +131,7 @@ async def test_a_handler_that_needs_a_lost_identity_fails(workers: WebWorkers, f
     assert await statuses(workers) == [200, 500]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "use",
     [
@@ -150,6 +153,7 @@ async def test_a_lost_user_does_not_pass_for_anonymous(workers: WebWorkers, use,
     assert "put that middleware inside ShardMiddleware" in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", ["user", "auth", "session"])
 async def test_a_lost_identity_is_not_just_missing_from_the_state(workers, name, caplog):
     app = responding_with(lambda scope: bool(getattr(Request(scope).state, name, None)))
@@ -177,6 +181,7 @@ async def test_a_session_is_not_copied_because_its_changes_would_be_lost(workers
     assert await statuses(workers) == [200, 500]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("user", [None, "ann", {"id": 7, "roles": ["admin"]}])
 async def test_a_plain_user_reaches_the_owner(workers: WebWorkers, user):
     app = responding_with(lambda scope: [scope["user"], scope["auth"]])
@@ -218,6 +223,7 @@ def channels_layers(monkeypatch):
     return add_layers
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_repeated_inside", [False, True])
 async def test_a_user_of_channels_fails_unless_inner_layers_find_it_again(
     workers: WebWorkers, channels_layers, is_repeated_inside
@@ -252,6 +258,7 @@ class StarletteBackend(AuthenticationBackend):
         return AuthCredentials(["member"]), SimpleUser("ann")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_repeated_inside", [False, True])
 async def test_starlettes_outer_layers_harm_no_handler_that_does_without(
     workers: WebWorkers, is_repeated_inside

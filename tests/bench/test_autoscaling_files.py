@@ -124,6 +124,7 @@ def test_the_nodes_export_the_queried_metrics():
     assert names <= set(served_names())
 
 
+@pytest.mark.heavy
 @needs_promtool
 @pytest.mark.parametrize("is_pool", [False, True], ids=["namespace", "pool"])
 def test_the_queries_of_the_needed_executors(tmp_path, is_pool):

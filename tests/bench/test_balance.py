@@ -135,6 +135,7 @@ def test_the_command_reports_and_draws_the_tradeoff(tmp_path, capsys, shards):
     assert (len(radii), radii.count("6")) == (2 * (len(VARIANTS) - 1), 2 * 5)
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
 def test_the_command_counts_the_snapshots_with_a_spread_near_the_solvers(tmp_path, capsys):
     (tmp_path / "equal.csv").write_text("key,load\n" + "".join(f"s{n},1\n" for n in range(12)))

@@ -249,6 +249,7 @@ async def test_a_forked_child_needs_new_objects_and_the_parents_keep_working(clu
     assert output[1:4] == ["refused: True", "own: True", "parent: True"]
 
 
+@pytest.mark.heavy
 async def test_run_until_signalled_returns_the_signal_and_the_executor_exits_cleanly(
     cluster, namespace
 ):
@@ -269,6 +270,7 @@ async def test_run_until_signalled_returns_the_signal_and_the_executor_exits_cle
     assert output[:2] == ["SIGTERM", "left"]
 
 
+@pytest.mark.heavy
 async def test_ctrl_c_interrupts_a_blocking_call():
     output = await run_program(
         """
@@ -288,6 +290,7 @@ async def test_ctrl_c_interrupts_a_blocking_call():
     assert output[0] == "interrupted True"
 
 
+@pytest.mark.heavy
 async def test_waiting_for_a_signal_without_entering_prints_a_warning(cluster):
     lines = await run_program(
         """

@@ -63,6 +63,7 @@ def run_cert(arguments):
         return ended.code
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("nodes", "renewed"), [([], ["n1", "n2", "n3"]), (["n3"], ["n3"])])
 def test_renewal_replaces_only_certificates_and_keys_and_keeps_the_host_names(nodes, renewed):
     before = read_files()
@@ -80,6 +81,7 @@ def test_renewal_replaces_only_certificates_and_keys_and_keeps_the_host_names(no
         load_and_validate(node)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("node", "options", "next_command"),
     [("n2", [], "move-member"), ("n4.b", ["--new"], "add-member")],
@@ -124,6 +126,7 @@ def test_a_mistyped_command_changes_nothing(capsys, arguments, status, message):
     assert read_files() == before
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("arguments", "damaged_file", "replacement", "message"),
     [
@@ -146,6 +149,7 @@ def test_a_damaged_folder_changes_nothing(capsys, arguments, damaged_file, repla
     assert read_files() == before
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("layout", ["quoted key", "section", "windows"])
 def test_settings_in_another_layout_are_edited_and_keep_their_comments(layout):
     path = Path("cluster/n3/node.toml")
@@ -166,6 +170,7 @@ def test_settings_in_another_layout_are_edited_and_keep_their_comments(layout):
     assert re.findall("#.*", path.read_text()) == re.findall("#[^\r\n]*", text)
 
 
+@pytest.mark.heavy
 def test_a_kubernetes_folder_is_renewed(capsys):
     shutil.rmtree("cluster")
     assert init.main(["--kubernetes", "shards", "--image", "image:1"]) == 0
@@ -185,6 +190,7 @@ def run_script(*nodes):
     return subprocess.run(command, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("deleted_files", "node", "message"),
     [

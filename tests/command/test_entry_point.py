@@ -27,6 +27,7 @@ def run_command_without(package: str, argument="--version") -> subprocess.Comple
     return subprocess.run(argv, capture_output=True, text=True, check=False)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("package", sorted(command._NEEDED))
 def test_a_missing_extra_gives_one_line_of_install_advice(package: str) -> None:
     result = run_command_without(package)

@@ -26,6 +26,7 @@ def imported_by(code, *arguments, status=0):
     return set(result.stdout.splitlines()[-1].split())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("code", "arguments", "unneeded"),
     [
@@ -60,6 +61,7 @@ def test_the_catalog_has_the_summary_of_the_command(name):
     assert (command.name, command.get_short_help_str(200)) == (name, COMMANDS[name].summary)
 
 
+@pytest.mark.heavy
 def test_a_bare_import_gives_access_to_submodules_and_public_names():
     code = """import shard_coordinator as kit
 assert set(kit.__all__) <= set(dir(kit))

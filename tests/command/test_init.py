@@ -83,6 +83,7 @@ def test_files_that_a_node_cannot_load_are_not_written(tmp_path, monkeypatch, ca
     assert not (tmp_path / "cluster").exists()
 
 
+@pytest.mark.heavy
 def test_each_nodes_settings_have_its_host_and_the_data_folder():
     # Hosts in every accepted form, and a folder name that needs escaping in TOML.
     assert main(["A.example,192.0.2.1:8000", "[2001:db8::1]", "--data-dir", '/a "b"\\é']) == 0
@@ -95,6 +96,7 @@ def test_each_nodes_settings_have_its_host_and_the_data_folder():
     assert nodes[0].storage.dir == '/a "b"\\é'
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("arguments", "credentials"),
     [("localhost", "worker.token"), ("--kubernetes shards --image node:1", "coordinator-worker")],
@@ -121,6 +123,7 @@ def test_git_stages_no_key_that_was_issued_into_an_existing_folder(tmp_path):
     assert (tmp_path / ".gitignore").read_text() == "*.bak\n/ca.key\n/n1.key\n"
 
 
+@pytest.mark.heavy
 def test_the_files_are_private_and_a_second_run_changes_nothing(tmp_path, capsys):
     def read_files():
         return {path: path.read_bytes() for path in tmp_path.rglob("*") if path.is_file()}

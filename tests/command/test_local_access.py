@@ -45,6 +45,7 @@ def test_local_is_never_a_default_or_one_of_several_endpoints():
         parse_endpoints("local:///srv/node")
 
 
+@pytest.mark.heavy
 def test_windows_is_told_that_it_is_not_supported():
     program = """
 import sys

@@ -101,6 +101,7 @@ def test_an_invalid_entry_is_not_generated(
     assert PREFIX not in output.out
 
 
+@pytest.mark.heavy
 def test_the_token_commands_of_the_deployment_guide_work(tmp_path: Path):
     text = (ROOT / "docs/deployment.md").read_text().split("### Tokens")[1]
     block = text.split("```bash\n")[1].split("```")[0]

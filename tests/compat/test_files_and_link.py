@@ -40,6 +40,7 @@ def backup_contents(data):
     return parts
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("version", TRANSFERS)
 async def test_backup_is_restored_whole(tmp_path, version):
     backup = TRANSFERS[version]["backup"]
@@ -76,6 +77,7 @@ async def test_workers_send_the_recorded_messages_over_a_socket(version, name):
     assert lost_or_changed_values(recorded, await exchange_messages(name)) == []
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("version", SCOPE_KEYS)
 async def test_forwarded_requests_have_the_recorded_scope_keys(version):
     recorded = SCOPE_KEYS[version]

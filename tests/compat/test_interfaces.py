@@ -97,6 +97,7 @@ def current_log_events(modules):
     return events
 
 
+@pytest.mark.heavy
 def test_log_events_and_their_keys_are_still_in_the_source(recorded, current_log_events):
     missing = {entry.split()[0] for entry in set(recorded["log_events"]) - current_log_events}
     assert missing == set()

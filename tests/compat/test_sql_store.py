@@ -76,12 +76,14 @@ async def replace_values(url, epoch, new_values, **options):
     return loaded
 
 
+@pytest.mark.heavy
 async def test_released_rows_are_loaded_whole_and_can_be_replaced(released_url):
     changed = {key: [value] for key, value in VALUES.items()}
     assert await replace_values(released_url, EPOCH + 1, changed) == VALUES
     assert await replace_values(released_url, EPOCH + 2, VALUES) == changed
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("release_version", [v for v in TABLES if v != "0.4.0"], indirect=True)
 @pytest.mark.parametrize("key", TYPED_VALUES)
 async def test_released_typed_and_encoded_values_are_loaded_as_they_were_saved(released_url, key):

@@ -114,6 +114,7 @@ def test_nothing_is_added_to_a_released_format(version):
     assert {path: since for path, since in formats_by_path().items() if since <= newest} == recorded
 
 
+@pytest.mark.heavy
 @each_release
 def test_snapshot_keeps_every_field(version):
     recorded = SNAPSHOTS[version]["parts"]
@@ -121,6 +122,7 @@ def test_snapshot_keeps_every_field(version):
     assert lost_or_changed_values(snapshot_tables(recorded), snapshot_tables(written)) == []
 
 
+@pytest.mark.heavy
 @each_release
 @pytest.mark.parametrize("table", ["shards", "tenures"])
 def test_positional_columns_are_read_into_the_same_fields(version, table):
@@ -162,6 +164,7 @@ def restore_journal(version, folder, ending):
         (folder / name).write_bytes(data)
 
 
+@pytest.mark.heavy
 @each_release
 @pytest.mark.parametrize("ending", ["stopped", "crashed"])
 async def test_journal_restores_the_recorded_state(tmp_path, version, ending):

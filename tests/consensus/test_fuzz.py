@@ -36,6 +36,7 @@ HYPOTHESIS_SETTINGS = settings(max_examples=150, deadline=None, derandomize=True
 CORPUS = seed_corpus()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("target", TARGETS)
 @HYPOTHESIS_SETTINGS
 @given(data=st.data())
@@ -43,6 +44,7 @@ def test_arbitrary_bytes_are_decoded_or_rejected_as_documented(target, data):
     TARGETS[target](data.draw(st.binary(max_size=300)))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("target", TARGETS)
 @HYPOTHESIS_SETTINGS
 @given(data=st.data())

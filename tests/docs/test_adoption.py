@@ -158,6 +158,7 @@ async def test_an_attempt_a_rollback_and_a_second_attempt_run_no_tenant_twice(se
         await fleet.cluster.until(lambda: fleet.owners().keys() == fleet.tenants.keys())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_check", [True, False])
 @pytest.mark.parametrize("has_list", [True, False])
 async def test_a_canary_can_go_back_only_with_the_check_in_the_task(
@@ -178,6 +179,7 @@ async def test_a_canary_can_go_back_only_with_the_check_in_the_task(
         assert bool(fleet.ran_twice) != has_check
 
 
+@pytest.mark.heavy
 async def test_shard_delete_stops_a_deleted_tenant_that_a_restricted_worker_runs():
     async with old_fleet() as fleet:
         await import_placement(fleet)

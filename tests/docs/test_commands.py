@@ -105,6 +105,7 @@ def usage_error(line, *, must_be_complete=False):
     return None
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "paths", [PAGES, SOURCES + find_files(["bench"], {".py"})], ids=["pages", "sources"]
 )

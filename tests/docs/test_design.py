@@ -85,6 +85,7 @@ def test_mentioned_files_exist(page: Path) -> None:
     assert {name for name in names if not any(path.match(name) for path in paths)} == set()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("page", PAGES, ids=relative_to_root)
 def test_mentioned_classes_and_members_exist(page: Path) -> None:
     names = code_spans(page, CODE_NAME) - set(dir(builtins))

@@ -65,6 +65,7 @@ async def test_the_example_loads_once_and_before_a_planned_stop(cause, expected)
             assert next(seen[2:] for seen in steps.values() if "new serves" in seen) == expected
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("cause", "warm_up_s", "fails", "expected"),
     [

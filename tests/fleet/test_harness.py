@@ -87,6 +87,7 @@ def test_a_killed_executors_shards_are_down_until_its_lease_has_ended():
     assert run_scenario(kill_one_executor, RunParameters()).unmet_requirements == ()
 
 
+@pytest.mark.heavy
 def test_the_seed_determines_the_trace():
     def trace_of(seed):
         lines = []
@@ -102,6 +103,7 @@ def test_the_seed_determines_the_trace():
 SMALL_ORDINARY_FLEET = RunParameters(tenant_count=20)
 
 
+@pytest.mark.heavy
 def test_only_the_healthy_tenants_of_the_ordinary_fleet_run_and_count_as_down():
     async def scenario(fleet: SimulatedFleet):
         await fleet.start_and_warm_up(executor_count=2, warm_up_s=20)
@@ -112,6 +114,7 @@ def test_only_the_healthy_tenants_of_the_ordinary_fleet_run_and_count_as_down():
     assert 0 < run_scenario(scenario, SMALL_ORDINARY_FLEET).downtime_s < 10
 
 
+@pytest.mark.heavy
 def test_a_task_that_restarts_on_its_executor_is_not_a_received_shard():
     async def scenario(fleet: SimulatedFleet):
         await fleet.operator.change_policy(NAMESPACE, {"balancer": {"mode": "off"}})
@@ -128,6 +131,7 @@ def test_a_task_that_restarts_on_its_executor_is_not_a_received_shard():
     assert run_scenario(scenario, SMALL_ORDINARY_FLEET).peak_imbalance == 0.0
 
 
+@pytest.mark.heavy
 def test_cut_and_repeated_jobs_fail_a_run():
     async def scenario(fleet: SimulatedFleet):
         await fleet.start_and_warm_up(executor_count=1, warm_up_s=40)

@@ -39,6 +39,7 @@ def test_hashing_loses_a_slot_for_each_delay_boot_and_start():
     assert hashing.bystanders == 0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("names", ["default", "fixed"])
 def test_a_crash_waits_for_the_lease_only_without_a_lock(names):
     with_lock = play(crash_once, small(names=names))

@@ -34,6 +34,7 @@ async def test_a_large_fleet_with_broken_tenants_switches_back_and_forth(tmp_pat
             await recovery.check()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("way", ["dns", "replaced"])
 async def test_a_switch_back_is_like_the_first_switch(tmp_path, way):
     async with Recovery(tmp_path) as recovery:
@@ -160,6 +161,7 @@ async def test_a_node_that_is_lost_during_the_restore_stops_the_switch(tmp_path)
             )
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("lease_s", "replace"), [(45, False), (45, True), (400, True)])
 async def test_a_restore_waits_for_a_new_leader_only_to_make_a_standby(tmp_path, lease_s, replace):
     async with Recovery(tmp_path, tenants=3) as recovery:
@@ -185,6 +187,7 @@ async def test_a_fleet_that_restarts_after_a_switch_does_not_wait_for_a_lease(tm
         await recovery.main.until(service.is_complete, within_s=0.9 * LEASE_S)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("lost", ["cluster", "namespace"])
 async def test_workers_that_lost_their_leases_still_know_what_ran(tmp_path, monkeypatch, lost):
     monkeypatch.setattr("shard_coordinator.executor.jobs.records._BATCH_MAX", 2)
@@ -210,6 +213,7 @@ async def test_workers_that_lost_their_leases_still_know_what_ran(tmp_path, monk
         assert recovery.service.repeated_runs() == []
 
 
+@pytest.mark.heavy
 async def test_an_earlier_owner_that_gets_a_shard_back_repeats_no_failed_run(tmp_path):
     async with Recovery(tmp_path) as recovery:
         service, standby = recovery.service, recovery.standby

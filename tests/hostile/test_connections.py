@@ -41,6 +41,7 @@ async def test_used_connections_keep_their_slots_and_new_ones_are_rejected():
         assert b" 200 " in await client.request()
 
 
+@pytest.mark.heavy
 async def test_silent_connections_are_evicted_for_new_ones_oldest_first():
     async with running_listener(connections=3) as (listener, clients):
         silent_clients = [await clients.connect() for _ in range(3)]

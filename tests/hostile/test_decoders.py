@@ -15,6 +15,7 @@ from tests.fuzz.corpus import mutated
 MUTATIONS = 40
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", OTHER_TARGETS)
 def test_a_decoder_handles_its_seeds_and_their_mutations(name):
     check, _, seeds = OTHER_TARGETS[name]

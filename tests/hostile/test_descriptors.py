@@ -74,6 +74,7 @@ def test_the_limit_is_raised_as_far_as_it_is_needed_and_allowed(
     assert limits_set == ([] if new_soft is None else [new_soft])
 
 
+@pytest.mark.heavy
 async def test_connection_flood_cannot_use_reserved_descriptors(tmp_path: Path):
     async with (
         Processes(tmp_path) as processes,

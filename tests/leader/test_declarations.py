@@ -116,6 +116,7 @@ async def test_a_failed_declaration_can_be_repeated(store, monkeypatch):
     assert "a" in store.state.namespaces["jobs"].shards
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("keys", [1, KEYS_MAX + 1])
 async def test_a_commit_that_fails_after_its_caller_has_left_logs_nothing(store, monkeypatch, keys):
     logged, is_quorum_lost = [], asyncio.Event()

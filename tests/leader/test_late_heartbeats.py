@@ -68,6 +68,7 @@ def count_calls(patch, owner, name):
     return calls
 
 
+@pytest.mark.heavy
 async def test_leases_last_and_the_heavy_shards_are_separated(monkeypatch):
     stopped, skipped = [], count_calls(monkeypatch, LoadTracker, "skip_report")
     # As during bulk work, the leader asks for every list.
@@ -81,6 +82,7 @@ async def test_leases_last_and_the_heavy_shards_are_separated(monkeypatch):
         assert len(stopped) == len(set(stopped)) <= 2  # no lease was lost, and nothing moved back
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("late", ["this heartbeat", "older heartbeats"])
 async def test_an_overloaded_leader_reads_no_list_and_catches_up_afterwards(monkeypatch, late):
     stopped = []
@@ -103,6 +105,7 @@ async def test_an_overloaded_leader_reads_no_list_and_catches_up_afterwards(monk
         assert len(stopped) == len(set(stopped)) <= 2
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("limit", "share"), [(1, 1 / 3), (2, 1)])
 async def test_a_very_large_namespace_is_balanced_from_every_third_list(monkeypatch, limit, share):
     stopped = []
@@ -118,6 +121,7 @@ async def test_a_very_large_namespace_is_balanced_from_every_third_list(monkeypa
         assert len(stopped) == len(set(stopped)) <= 2
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("read_s", "share"), [(0.05, 1), (0.15, 1 / 3), (0.55, 1 / 6), (3, 1 / 11)]
 )

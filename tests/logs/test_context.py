@@ -64,6 +64,7 @@ async def test_tasks_started_by_a_handler_inherit_its_request_id() -> None:
     assert lines[0]["request_id"] == "r-2"
 
 
+@pytest.mark.heavy
 async def test_a_leaders_decisions_have_no_request_id(caplog: pytest.LogCaptureFixture) -> None:
     """The ID of a request that caused the election must not appear in the term's logs."""
     caplog.handler.addFilter(ContextFilter())

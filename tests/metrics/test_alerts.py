@@ -123,6 +123,7 @@ def expectations(alert: str, scenario: Scenario) -> list[dict[str, Any]]:
     return checks
 
 
+@pytest.mark.heavy
 @needs_promtool
 @pytest.mark.parametrize("step", [1, 5])
 def test_alerts_fire_on_time_and_not_earlier(tmp_path: Path, step: int) -> None:
@@ -200,6 +201,7 @@ def test_the_alert_for_a_health_check_names_an_executor_and_its_present_error(tm
     assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})
 
 
+@pytest.mark.heavy
 @needs_promtool
 @pytest.mark.parametrize("scrape_s", [15, 30, 60])
 @pytest.mark.parametrize(("fault_minutes", "pages"), [(1, False), (6, True)])
@@ -234,6 +236,7 @@ def test_no_rule_aggregates_over_clusters() -> None:
         assert not re.search(pattern, rule["expr"]), alert
 
 
+@pytest.mark.heavy
 @needs_promtool
 @pytest.mark.parametrize("label", ["job", "cluster"])
 def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> None:
@@ -263,6 +266,7 @@ def test_a_healthy_cluster_does_not_hide_another(tmp_path: Path, label: str) -> 
     assert_rule_tests_pass(tmp_path, {"rule_files": [str(ALERTS_FILE)], "tests": [test]})
 
 
+@pytest.mark.heavy
 @needs_promtool
 @pytest.mark.parametrize(("node_share", "fires"), [(0.68, False), (0.72, True)])
 def test_cpu_headroom_counts_only_the_nodes(tmp_path: Path, node_share, fires) -> None:

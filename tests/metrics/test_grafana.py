@@ -130,6 +130,7 @@ ELECTIONS = {
 }
 
 
+@pytest.mark.heavy
 @needs_promtool
 @pytest.mark.parametrize("step_s", [15, 60, 600])
 def test_the_annotation_marks_each_election_once(tmp_path: Path, step_s: int) -> None:

@@ -46,6 +46,7 @@ def cluster_after_losing_two_disks(
     return cluster
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(12))
 def test_new_members_join_the_survivor_in_any_order_despite_crashes(seed):
     rng = random.Random(seed)

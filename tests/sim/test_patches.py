@@ -74,6 +74,7 @@ def test_every_patch_has_a_seed_or_a_dedicated_test():
     assert sorted([*FAILING_SEEDS, *DEDICATED_TESTS]) == sorted(patch.name for patch in PATCHES)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("patch", FAILING_SEEDS)
 def test_seed_passes_with_the_patch_and_fails_without(patch):
     for seed in FAILING_SEEDS[patch]:

@@ -39,6 +39,7 @@ def test_a_leader_stays_and_is_confirmed_at_once(syncs_s):
     assert len(cluster.checker.acknowledged) >= 20
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("at_s", [2.2, 3.5], ids=["early in a sync", "late in a sync"])
 @pytest.mark.parametrize("fault", ["kill", "pause"])
 @pytest.mark.parametrize(

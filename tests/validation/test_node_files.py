@@ -122,6 +122,7 @@ def for_each_case(table):
     return pytest.mark.parametrize(("damage_files", "message"), table.values(), ids=table)
 
 
+@pytest.mark.heavy
 @for_each_case(PREVENT_START | PREVENT_SERVING)
 def test_check_names_the_fault(run_check_option, damage_files, message):
     assert run_check_option() == (0, "")
@@ -159,6 +160,7 @@ def test_a_missing_file_exits_with_the_status_that_systemd_does_not_retry(name):
     assert name in result.stderr
 
 
+@pytest.mark.heavy
 @for_each_case(PREVENT_SERVING)
 async def test_a_node_that_can_still_vote_starts_and_reports_its_fault(
     damage_files, message, caplog

@@ -187,6 +187,7 @@ async def test_poll_returns_only_on_a_matching_event(api: ApiClient):
     assert event_kinds(response.body) == ["drain_started"]
 
 
+@pytest.mark.heavy
 async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: Node):
     ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cursor = (await get_events(api, ns_path))["cursor"]
@@ -201,6 +202,7 @@ async def test_changes_without_events_do_not_wake_polls(api: ApiClient, node: No
         assert (await poll).status == 304
 
 
+@pytest.mark.heavy
 async def test_timed_out_poll_advances_past_non_matching_events(api: ApiClient):
     ns_path = await create_namespace_with_e1_and_e2(api, keys_on_e1=["a"])
     cursor = (await get_events(api, ns_path))["cursor"]

@@ -117,6 +117,7 @@ async def test_a_member_below_the_base_format_gets_no_link_and_is_named_until_it
     assert await faults() == []
 
 
+@pytest.mark.heavy
 async def test_a_deferred_setting_is_applied_after_the_upgrade_despite_an_edit_and_an_election(
     cluster: UpgradingCluster, caplog
 ):
@@ -184,6 +185,7 @@ async def test_patched_limits_are_recorded_once_every_node_can_read_that(cluster
     assert await fixed_after(max_in_flight=32, fixed_limits="auto") == "auto"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("writable_format", [2])
 @pytest.mark.usefixtures("_oldest_format")
 async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_action_to_undo(

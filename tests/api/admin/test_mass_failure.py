@@ -55,6 +55,7 @@ async def get_owners_and_epochs(api: ApiClient, ns_path: str) -> dict[str, tuple
     return {shard["key"]: (shard["executor"], shard["epoch"]) for shard in shards}
 
 
+@pytest.mark.heavy
 async def test_alarm_appears_in_every_status_response(
     api: ApiClient, caplog: pytest.LogCaptureFixture, ns_path: str
 ):
@@ -82,6 +83,7 @@ async def test_alarm_appears_in_every_status_response(
     assert f"mass_failure_raised namespace={name} silent=3 total=4" in messages
 
 
+@pytest.mark.heavy
 async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient, ns_path: str):
     preview = (await api.post(f"{ns_path}/mass-failure/proceed?dry_run=true")).body
     assert preview["would"].startswith("fail over 3 unresponsive executors")
@@ -113,6 +115,7 @@ async def test_proceed_reassigns_shards_of_unresponsive_executors(api: ApiClient
     ]
 
 
+@pytest.mark.heavy
 async def test_returning_executors_keep_their_shards(api: ApiClient, ns_path: str):
     before = await get_owners_and_epochs(api, ns_path)
 
@@ -125,6 +128,7 @@ async def test_returning_executors_keep_their_shards(api: ApiClient, ns_path: st
     assert await get_owners_and_epochs(api, ns_path) == before
 
 
+@pytest.mark.heavy
 async def test_deregistration_is_accepted_during_an_alarm(api: ApiClient, ns_path: str):
     incarnation = (await api.get(f"{ns_path}/executors/e4")).body["incarnation"]
     response = await api.request("DELETE", f"{ns_path}/executors/e4?incarnation={incarnation}")

@@ -50,6 +50,7 @@ async def send(cluster, method, path):
     return response
 
 
+@pytest.mark.heavy
 async def test_every_view_has_the_recent_load_beside_the_mean():
     async with fleet(before=0.3, now=0.88) as cluster:
         view = await cluster.operator().executor("test", "e1")
@@ -66,6 +67,7 @@ async def test_every_view_has_the_recent_load_beside_the_mean():
     assert lines[1].endswith(" 88%")
 
 
+@pytest.mark.heavy
 async def test_an_emptied_or_silent_executor_does_not_show_its_last_load():
     async with fleet(before=0.3, now=0.3) as cluster:
         operator = cluster.operator()
@@ -78,6 +80,7 @@ async def test_an_emptied_or_silent_executor_does_not_show_its_last_load():
         cluster.heal("e2")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "path",
     [f"{NS}/executors/e1/drain?", "/v1/hosts/host-e1/drain?", "/v1/hosts/host-e1/drain?wait=60s&"],
@@ -93,12 +96,14 @@ async def test_a_drain_warns_of_the_recent_load_and_succeeds(path):
         assert drain["result"] == "ok"
 
 
+@pytest.mark.heavy
 async def test_a_drain_of_a_fleet_above_its_capacity_warns_and_is_not_refused():
     async with fleet(before=1.2, now=1.2) as cluster:
         (warning,) = (await cluster.operator().drain_executor("test", "e1", reason="test")).warnings
     assert "to 180% of their capacity" in warning
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("before", "now", "capacity"),
     [(0.3, 0.65, 2.0), (0.65, 0.3, 2.0), (0.1, 0.44, None)],

@@ -51,6 +51,7 @@ async def test_shards_are_paged_heaviest_first(api: ApiClient):
     assert rest["next_page"] is None
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("query", ["sort=key", "sort=load", "executor=e1", "state=owned"])
 async def test_a_large_listing_does_not_block_the_loop(api: ApiClient, monkeypatch, query):
     keys = [f"k{number:03}" for number in range(120)]
@@ -187,6 +188,7 @@ async def declare(api, count):
     return ns_path, keys
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("changing_loads")
 @pytest.mark.parametrize("query", ["sort=key", "sort=load"])
 async def test_readers_that_overlap_each_get_every_lasting_shard_once(api: ApiClient, query):

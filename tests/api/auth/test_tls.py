@@ -84,6 +84,7 @@ def get_certificate_serial(folder: Path, port: int) -> str:
         return str(tls_socket.getpeercert()["serialNumber"])
 
 
+@pytest.mark.heavy
 @BOTH_LOOPS
 def test_port_requires_tls_and_serves_a_renewed_certificate(folder: Path, run: Runner):
     tokens = write_tokens_file(folder, boss={"role": "operator"})
@@ -261,6 +262,7 @@ def test_listed_client_certificate_needs_no_token(folder: Path):
     uvloop.run(scenario())
 
 
+@pytest.mark.heavy
 def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
     tokens = write_tokens_file(folder, boss={"role": "operator"})
     tokens.path.write_text(
@@ -307,6 +309,7 @@ def test_tokens_are_forwarded_but_certificates_are_not(folder: Path):
     uvloop.run(scenario())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("reaches_leader", [True, False])
 async def test_a_read_with_a_certificate_has_the_leaders_data_or_a_warning(folder, reaches_leader):
     class Firewall(AiohttpTransport):

@@ -95,6 +95,7 @@ async def test_every_read_can_be_linearizable(api):
             assert linearizable.status == local.status, route.operation_id
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("media", "body"), DRY_RUNS)
 async def test_every_write_refuses_a_dry_run_in_its_body(node, api, media, body):
     ns_path = await namespace_with_shard(api)
@@ -133,6 +134,7 @@ async def routes_that_fail(node, ns_path, name, headers):
     return failed
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("name", HEADERS)
 async def test_a_header_that_is_not_utf8_is_no_internal_error(node, api, name):
     assert await routes_that_fail(node, await namespace_with_shard(api), name, {}) == []

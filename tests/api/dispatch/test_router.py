@@ -49,6 +49,7 @@ async def run_resolved_handler(match_info, method, path):
     return (await match_info.handler(request)).text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "route", NAMESPACE_ROUTES, ids=lambda route: f"{route.method} {route.path}"
 )

@@ -71,6 +71,7 @@ async def test_a_long_poll_gets_no_table_from_a_recreated_namespace(api: ApiClie
     assert (await poll).reason in {"recovering", "namespace_not_found"}
 
 
+@pytest.mark.heavy
 async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
     response = await survivor_heartbeat(
@@ -92,6 +93,7 @@ async def test_claims_are_adopted_before_the_heartbeat_response(api: ApiClient):
     assert {"claims_adopted", "claims_closed"} <= set(kinds)
 
 
+@pytest.mark.heavy
 async def test_last_held_shards_are_restored_when_the_window_closes(api: ApiClient):
     ns_path = await api.create_namespace(is_recovering=True, **SHORT_LEASE)
     # `last_held` maps each key to its epoch.

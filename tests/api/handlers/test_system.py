@@ -45,6 +45,7 @@ async def test_an_unknown_problem_has_no_page(api: ApiClient):
     assert (await api.get("/problems/nonsense")).reason == "route_not_found"
 
 
+@pytest.mark.heavy
 async def test_the_document_is_valid_openapi(api: ApiClient):
     served = (await api.get("/openapi.json")).body
     assert served == OPENAPI_DOCUMENT

@@ -177,6 +177,7 @@ async def test_a_write_that_a_stopping_leader_refuses_is_safe_to_retry(cluster: 
     assert response.reason == "no_leader"
 
 
+@pytest.mark.heavy
 async def test_a_follower_that_cannot_confirm_a_read_streams_it_from_the_leader(cluster: Cluster):
     # These long keys make a routing table of over 600 kB.
     keys = [f"{number:0200d}" for number in range(3000)]

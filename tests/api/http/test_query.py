@@ -47,6 +47,7 @@ def test_durations_may_be_spelled_as_in_go(text: str, seconds: float):
     assert query.parse_seconds(text) == pytest.approx(seconds, rel=1e-12, abs=0)
 
 
+@pytest.mark.heavy
 @given(st.from_regex(r"[0-9]{1,9}(\.[0-9]{1,9})?", fullmatch=True))
 def test_the_durations_of_earlier_releases_keep_their_values(number: str):
     for unit, unit_s in {"": 1.0, "ms": 0.001, "s": 1.0, "m": 60.0}.items():

@@ -218,6 +218,7 @@ async def test_requests_after_a_change_share_the_next_build(
     assert not cache._building  # no finished build is kept
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(10))
 async def test_routers_at_any_cursors_share_builds_and_get_exact_tables(monkeypatch, seed):
     monkeypatch.setattr(routing_cache, "INLINE_SHARDS_MAX", 0)

@@ -278,6 +278,7 @@ async def test_a_full_single_node_keeps_its_polls():
         assert (await api.get(f"{urls.assignments}&wait=0.01s")).status == 304
 
 
+@pytest.mark.heavy
 async def test_revoked_token_gets_401_when_the_poll_ends(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ):

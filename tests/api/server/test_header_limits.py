@@ -35,6 +35,7 @@ async def connect_to_new_node(header_timeout_s: float):
             yield ns_path, reader, writer
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("first_request", ["fast", "ordinary"])
 @pytest.mark.parametrize(
     ("timeout_s", "fields"),

@@ -157,6 +157,7 @@ def test_an_address_that_cannot_be_bound_is_named():
     uvloop.run(bind_twice())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "new_loop", [asyncio.new_event_loop, uvloop.new_event_loop], ids=["asyncio", "uvloop"]
 )

@@ -47,6 +47,7 @@ async def start_both(workers, cancelled, add_routes=lambda _app: None, **options
             assert await workers.who_serves(f"/k/{key}", via=name) == "a"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["slot is free", "key moves"])
 async def test_a_wait_for_a_slot_cancels_no_receive(workers: WebWorkers, event):
     cancelled = []

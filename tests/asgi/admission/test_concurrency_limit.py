@@ -49,6 +49,7 @@ async def wait_for_capacities(workers, **expected):
     await until(are_as_expected)
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("event", ["slot is free", "key moves"])
 async def test_waiting_requests_arrive_whole(workers: WebWorkers, via, event):
@@ -78,6 +79,7 @@ async def test_a_forwarder_without_the_option_can_retry_a_waiting_request(worker
         assert await asyncio.gather(*posts) == digests
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("body", ["none", "small"])
 async def test_a_request_whose_client_has_left_never_runs(workers: WebWorkers, via, body):
@@ -92,6 +94,7 @@ async def test_a_request_whose_client_has_left_never_runs(workers: WebWorkers, v
     assert not {"digest called", "bytes called"} & set(workers.events)
 
 
+@pytest.mark.heavy
 @each_entry
 async def test_a_request_gets_the_usual_503_after_timeout_s(workers: WebWorkers, via):
     async with full_worker(workers) as slots:
@@ -101,6 +104,7 @@ async def test_a_request_gets_the_usual_503_after_timeout_s(workers: WebWorkers,
         assert await response.text() == "The shard is unavailable.\n"
 
 
+@pytest.mark.heavy
 async def test_sockets_long_polls_and_requests_without_a_key_need_no_slot(workers: WebWorkers):
     async with full_worker(workers, long_polls=lambda request: "poll" in request.query_params):
         for via in "ab":
@@ -207,6 +211,7 @@ async def test_sticky_sessions_take_turns_for_the_slots(workers: WebWorkers):
     assert running.index("other") <= 2
 
 
+@pytest.mark.heavy
 async def test_a_rejected_key_lasts_until_its_waiting_request_has_a_slot(workers, monkeypatch):
     monkeypatch.setattr(rejection, "_LINGER_S", 0.3)
 

@@ -310,6 +310,7 @@ async def test_without_a_queue_such_a_key_is_not_paused_for_balance():
         assert pool.is_busy()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("long_s", [12, 600])
 async def test_a_key_is_not_paused_for_one_long_request_among_quick_ones(long_s):
     async with open_pool(2) as pool:

@@ -106,6 +106,7 @@ def bodies_read(monkeypatch):
     return read
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("kind", ["GET", "with slots", "poll by POST"])
 async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via, kind):
@@ -125,6 +126,7 @@ async def test_a_read_whose_client_has_left_never_runs(workers: WebWorkers, via,
     assert not queue._late_bytes
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("body", ["no length", "empty", "empty, and key moves"])
 async def test_a_write_without_a_body_runs_and_sees_that_its_client_has_left(
@@ -150,6 +152,7 @@ async def test_a_write_without_a_body_runs_and_sees_that_its_client_has_left(
     assert not workers["a"].counts.errors
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("body", ["small", "chunked", "with slots", "key moves"])
 async def test_a_write_whose_client_has_left_runs_with_its_body(
@@ -166,6 +169,7 @@ async def test_a_write_whose_client_has_left_runs_with_its_body(
     assert not workers["a"].counts.errors
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("is_chunked", [False, True])
 async def test_abandoned_writes_are_dropped_only_while_the_queue_is_crowded(
@@ -233,6 +237,7 @@ async def test_a_watched_read_whose_client_leaves_during_a_move_never_runs(worke
     assert not workers["a"].counts.errors
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize("event", ["turn comes", "key moves"])
 async def test_watched_requests_arrive_whole(workers: WebWorkers, via, event):
@@ -251,6 +256,7 @@ async def test_watched_requests_arrive_whole(workers: WebWorkers, via, event):
     assert workers.events.count("digest called") == len(bodies)
 
 
+@pytest.mark.heavy
 @each_entry
 @pytest.mark.parametrize(("bound", "value"), [("REQUESTS_MAX", 5), ("BYTES_MAX", 330_000)])
 async def test_beyond_a_bound_the_key_with_the_most_requests_gets_503(
@@ -268,6 +274,7 @@ async def test_beyond_a_bound_the_key_with_the_most_requests_gets_503(
     assert workers.events.count("digest called") == 5
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("via", "size", "served"), [("a", 2, 8), ("b", 2, 8), ("a", 60_000, 5)])
 async def test_a_chunked_body_counts_with_its_real_size(
     workers: WebWorkers, monkeypatch, via, size, served

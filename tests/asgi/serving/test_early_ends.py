@@ -92,6 +92,7 @@ def count(state):
     return 200
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("state", "options", "status"),
     [
@@ -111,6 +112,7 @@ async def test_which_programs_make_room(state, options, status):
         assert [await service.get(key) for key in ("old", "new")] == [200, status]
 
 
+@pytest.mark.heavy
 async def test_new_keys_get_places_although_every_tenth_save_fails():
     async def failing_at_times(_shard):
         yield
@@ -140,6 +142,7 @@ def not_ready(state):
         return 404
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("handle", "options", "status"),
     [
@@ -157,6 +160,7 @@ async def test_a_key_that_was_never_found_ends_only_if_the_program_says_nothing(
         assert [await service.get(key) for key in ("old", "new")] == [404, status]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "status"),
     [
@@ -177,6 +181,7 @@ async def test_a_key_that_restarts_after_a_lost_lease_may_have_been_found():
         assert await service.get("new") == 503
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("options", [{}, {"idle_timeout_s": 600}], ids=["default", "timeout"])
 async def test_a_key_whose_restart_fails_after_a_lost_lease_has_started_before(options):
     is_down = False
@@ -254,6 +259,7 @@ async def test_a_task_that_never_stops_changing_a_key_does_not_prevent_its_timeo
         await service.cluster.until(lambda: counters.rows == {"room": ticks})
 
 
+@pytest.mark.heavy
 async def test_a_new_key_does_not_wait_until_all_others_are_saved():
     counters = Counters(save_within_s=600)
     async with serving(count, state=counters.store, max_shards=400, idle_timeout_s=600) as service:

@@ -91,6 +91,7 @@ async def test_a_shard_that_arrives_before_the_decision_serves_no_request(worker
     assert await counting == ("a", 2)
 
 
+@pytest.mark.heavy
 async def test_workers_that_reach_one_file_by_other_paths_serve_and_leave_no_mark(
     workers, tmp_path, caplog
 ):
@@ -105,6 +106,7 @@ async def test_workers_that_reach_one_file_by_other_paths_serve_and_leave_no_mar
     assert "store_not_shared" not in caplog.text
 
 
+@pytest.mark.heavy
 async def test_of_two_machines_that_start_together_exactly_one_serves(workers):
     def ready():
         return {name for name in names if workers[name].is_ready}
@@ -115,6 +117,7 @@ async def test_of_two_machines_that_start_together_exactly_one_serves(workers):
     assert ready() in ({"a1", "a2"}, {"b1", "b2"})
 
 
+@pytest.mark.heavy
 async def test_a_refusal_outlasts_a_restart_but_not_the_end_of_the_others(workers, monkeypatch):
     await start(workers, "a", "a.db")
     await count(workers, "k", via="a")
@@ -143,6 +146,7 @@ async def test_pools_may_have_a_file_each(workers):
     assert workers["b"].is_ready
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("file", ["a.db", "b.db"])
 @pytest.mark.parametrize("failing", ["has", "written"])
 async def test_an_error_is_no_evidence_and_the_check_goes_on(workers, monkeypatch, file, failing):

@@ -92,6 +92,7 @@ def using(service, key):
     return handler
 
 
+@pytest.mark.heavy
 @KINDS
 @pytest.mark.parametrize("key", ["k/child", "order-k", "foreign"])
 @pytest.mark.parametrize("fault", ["error", "timeout"])

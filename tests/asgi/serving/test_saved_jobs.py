@@ -49,6 +49,7 @@ async def fees_of(key_count):
         yield Fees(cluster, stack)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["none", "timeout", "drain"])
 async def test_a_run_is_not_repeated_because_its_save_is_slow(event):
     async with fees_of(1) as fees:
@@ -65,6 +66,7 @@ async def test_a_run_is_not_repeated_because_its_save_is_slow(event):
         assert (fees.runs, fees.database.counts()) == ({"0": 1}, {"0": 1})
 
 
+@pytest.mark.heavy
 async def test_a_run_whose_change_is_discarded_is_repeated():
     async with fees_of(1) as fees:
         fees.database.edited.add("0")
@@ -74,6 +76,7 @@ async def test_a_run_whose_change_is_discarded_is_repeated():
         assert (fees.runs, fees.database.counts()) == ({"0": 2}, {"0": 1})
 
 
+@pytest.mark.heavy
 async def test_keys_that_cannot_be_saved_delay_the_runs_of_others_only_briefly():
     async with fees_of(40) as fees:
         await fees.start("a")

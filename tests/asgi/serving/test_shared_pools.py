@@ -275,6 +275,7 @@ async def test_a_file_is_passed_on_before_a_background_task_deletes_it(service, 
     assert (reply.status, saved) == (200, [{"k": 1}])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("fault", "lasts_s", "is_streamed"),
     [

@@ -63,6 +63,7 @@ async def status_of(workers, path, *, via):
         return response.status
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("shard_count", [None, 1])
 async def test_a_job_keeps_the_key_of_its_request_in_memory(
     workers: WebWorkers, counts, shard_count
@@ -98,6 +99,7 @@ async def test_only_a_delete_request_reaches_the_handler_of_an_unreadable_row(
     assert [(await workers.post_json(f"/k/{key}", via="a"))["count"] for key in "xy"] == [1, 8]
 
 
+@pytest.mark.heavy
 async def test_a_replaced_value_is_the_shard_state_of_all_open_requests(
     workers: WebWorkers, counts
 ):
@@ -109,6 +111,7 @@ async def test_a_replaced_value_is_the_shard_state_of_all_open_requests(
     await until(lambda: counts == {"x": 52})
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("sender", ["with a Stored", "without one"])
 @pytest.mark.parametrize("shard_count", [None, 1])
 async def test_each_key_has_its_own_value_through_forwarding_and_an_exit(
@@ -128,6 +131,7 @@ async def test_each_key_has_its_own_value_through_forwarding_and_an_exit(
     assert counts.loads == ["x", "y", "y"]
 
 
+@pytest.mark.heavy
 async def test_changes_of_threads_background_tasks_and_websockets_are_saved(
     workers: WebWorkers, counts, caplog
 ):
@@ -144,6 +148,7 @@ async def test_changes_of_threads_background_tasks_and_websockets_are_saved(
     await until(lambda: "assigning to `shard_state` saves nothing" in caplog.text)
 
 
+@pytest.mark.heavy
 async def test_keys_that_are_rejected_invalid_or_idle_leave_no_shard(workers: WebWorkers, counts):
     await start(workers, "a", counts, idle_s=0.5)
     paths = ["/k/gone", "/k/denied", "/k/broken", "/k/%00", "/k/x/unknown-route", "/k/y"]
@@ -206,6 +211,7 @@ async def test_concurrent_def_handlers_are_saved_before_their_forwarded_response
     await asyncio.gather(*map(add_marks, range(60)))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("via", ["a", "b"])
 async def test_a_change_that_cannot_be_saved_gets_the_frameworks_500(
     workers: WebWorkers, counts, via
@@ -216,6 +222,7 @@ async def test_a_change_that_cannot_be_saved_gets_the_frameworks_500(
     assert await status_of(workers, "/k/x/assign", via=via) == 500
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("waits", [False, True])
 @pytest.mark.parametrize("is_outermost", [False, True])
 async def test_a_save_that_times_out_gives_503_with_its_cause(

@@ -345,6 +345,7 @@ def litestar_app():
     return litestar.Litestar([handler], logging_config=None)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("create_app", [fastapi_app, litestar_app])
 async def test_blocks_work_in_the_threads_of_a_framework(workers, serve, create_app):
     async def post(number):
@@ -356,6 +357,7 @@ async def test_blocks_work_in_the_threads_of_a_framework(workers, serve, create_
     assert serve.saved() == {"count": 10}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("scope", ["function", "request"])
 async def test_a_def_dependency_commits_and_is_warned_of(
     workers, serve, scope, caplog, monkeypatch
@@ -380,6 +382,7 @@ async def test_a_def_dependency_commits_and_is_warned_of(
     assert (serve.saved(), "transaction_spans_calls" in caplog.text) == ({"count": 10}, True)
 
 
+@pytest.mark.heavy
 async def test_a_thread_can_be_in_a_block_while_its_request_responds(workers, serve):
     app, has_begun, has_responded, tasks = FastAPI(), threading.Event(), threading.Event(), []
 
@@ -401,6 +404,7 @@ async def test_a_thread_can_be_in_a_block_while_its_request_responds(workers, se
     assert (response.status, serve.saved()) == (200, {"count": 1})
 
 
+@pytest.mark.heavy
 async def test_a_websocket_has_blocks_also_in_its_clean_up_at_a_stop(workers, serve):
     app = FastAPI()
 
@@ -425,6 +429,7 @@ async def test_a_websocket_has_blocks_also_in_its_clean_up_at_a_stop(workers, se
     await until(lambda: serve.saved() == {"count": 1, "has_left": True}, within_s=30)
 
 
+@pytest.mark.heavy
 async def test_the_jobs_of_the_middleware_have_blocks(serve):
     jobs = Jobs()
 

@@ -52,6 +52,7 @@ async def test_a_backlog_may_reach_the_server_in_parts(event, part, delay_s, pad
         assert (client.received.count(text), client.received[-1]) == (500, 1012)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("round_trip_s", [0.0002, 0.03])
 @pytest.mark.parametrize(
@@ -82,6 +83,7 @@ async def test_balancing_moves_rooms_whose_clients_keep_messages_in_flight(windo
         await rooms.cluster.until(lambda: rooms.log.count("saved") == 2)
 
 
+@pytest.mark.heavy
 async def test_messages_in_flight_leave_no_shard_busy_after_a_withdrawn_move():
     async with open_rooms(policy={"balancer": {"mode": "on"}}, count=4) as rooms:
         for key in "0123":
@@ -108,6 +110,7 @@ async def drain(rooms, within_s):
     await asyncio.gather(*(client.task for client in rooms.clients))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("text", "count"), [("0.01", 3000), ("0.7", 20), ("0.2", 600), ("6", 20)])
 async def test_a_drain_answers_a_long_backlog_and_serves_the_room_meanwhile(text, count, caplog):
     async with open_rooms() as rooms:
@@ -142,6 +145,7 @@ async def test_a_client_that_always_sends_too_fast_delays_a_drain_only_until_its
         await drain(rooms, 61)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("text", "count", "slow_count"), [("0.2", 300, 15), ("0.005", 12000, 14)])
 async def test_a_long_backlog_delays_slow_and_new_sockets_only_briefly(text, count, slow_count):
     async with open_rooms() as rooms:
@@ -237,6 +241,7 @@ async def test_an_exit_or_a_failing_health_check_ends_a_drains_wait_for_a_backlo
         await draining
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("message_s", "count"), [("0.01", 2000), ("2", 10), ("30", 1)])
 async def test_balancing_gives_way_to_a_long_backlog(message_s, count):
     async with open_rooms(policy={"balancer": {"mode": "on"}}, count=4) as rooms:
@@ -263,6 +268,7 @@ async def test_a_balancing_move_that_is_not_withdrawn_waits_for_all_messages(tex
         assert (client.received, rooms.log[-1]) == ([*texts, 1012], "saved")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("responds_first", [False, True])
 async def test_nearby_clients_that_wait_for_each_response_have_no_backlog(event, responds_first):
@@ -283,6 +289,7 @@ async def test_nearby_clients_that_wait_for_each_response_have_no_backlog(event,
         assert sum(one.received.count("x") for one in clients) == rooms.log.count("x")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", EVENTS)
 async def test_many_clients_whose_messages_arrive_in_pairs_hardly_delay_a_stop(event):
     async with open_rooms() as rooms:
@@ -294,6 +301,7 @@ async def test_many_clients_whose_messages_arrive_in_pairs_hardly_delay_a_stop(e
         assert await rooms.stop(event) < 0.3
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("request_s", [0, 0.1, 1.5])
 @pytest.mark.parametrize("message_s", ["0.01", "0.19", "0.45"])
 @pytest.mark.parametrize("has_state_generator", [False, True])

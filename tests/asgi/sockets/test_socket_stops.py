@@ -162,6 +162,7 @@ async def test_requests_beside_a_subscriber_leave_an_exit_time_to_save(request_s
         assert await rooms.stop("exit") < 8.7
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("event", "request_s"),
     [("balance", 0.15), ("exit", 0.01), ("drain", 0.01), ("drain", 0.5), ("drain", 2)],
@@ -186,6 +187,7 @@ async def test_a_long_request_ends_the_hold():
         assert rooms.log == ["0", 1012, 1012, "saved"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("answer_s", "every_s"), [(0, 0.7), (0.5, 0.2), (1.5, 0.7)])
 async def test_a_room_moves_although_its_requests_wait_for_messages(answer_s, every_s):
     async def ask_device():
@@ -293,6 +295,7 @@ async def test_nobody_is_told_of_members_that_the_exiting_server_closes(is_exiti
         assert forwarded.received == [*notices, 1012]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("size", "must_save", "all_end"),
     [(700, False, True), (800, False, False), (200, True, True), (400, True, False)],

@@ -294,6 +294,7 @@ async def test_a_moved_shard_stays_when_it_is_pinned_and_unpinned(cluster, opera
         assert [view.key async for view in operator.shards(namespace, executor="e2")] == ["a"]
 
 
+@pytest.mark.heavy
 async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, namespace, e1):
     # No other executor could take the shard, so the drain needs `force` and stays blocked.
     with pytest.raises(Conflict, match="would_overload"):
@@ -321,6 +322,7 @@ async def test_a_drain_is_followed_to_its_end_and_undone(cluster, operator, name
         await until(e1.running)
 
 
+@pytest.mark.heavy
 async def test_waiting_for_a_drain_survives_an_outage():
     drained = {"id": "d-1", "state": "drained"}
     draining = {"id": "d-1", "state": "draining", "shards_left": 2}

@@ -54,6 +54,7 @@ def shard_counts(cluster):
     return Counter(cluster.owners(NS).values())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("load", "by"), [(None, "count"), (40.0, "load")])
 async def test_waiting_for_a_rebalance_survives_an_election(load, by):
     async with uneven_cluster(load) as (cluster, operator):
@@ -104,6 +105,7 @@ async def test_what_if_uses_the_weights_of_the_tried_policy():
             assert view.plan.after.hottest == pytest.approx(hottest)
 
 
+@pytest.mark.heavy
 async def test_an_even_but_saturated_fleet_is_reported_as_saturated():
     # An executor is *saturated* from 95 % of its capacity. Six shards fill each of these.
     async with uneven_cluster(load=1.0, capacity=6.0, kept=7) as (cluster, operator):
@@ -127,6 +129,7 @@ async def test_a_silent_executor_is_marked():
         cluster.heal("b")
 
 
+@pytest.mark.heavy
 async def test_water_marks_can_be_previewed_and_then_set():
     # "a" is at 12 % of its capacity, and each of its shards is 1 %.
     async with uneven_cluster(load=1.0, capacity=100.0) as (cluster, operator):
@@ -142,6 +145,7 @@ async def test_water_marks_can_be_previewed_and_then_set():
         assert shard_counts(cluster) == {"a": 9, "b": 3}
 
 
+@pytest.mark.heavy
 async def test_a_quiet_fleet_is_explained_and_levelled_only_on_request():
     # An executor is *quiet* up to the utilisation `quiet_mark`, by default 25 %. The balancer takes
     # no load off a quiet executor by itself.

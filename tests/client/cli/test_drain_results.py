@@ -19,6 +19,7 @@ HOST = {"name": None, "name_option": None, "hostname": "h1", "zone": None, "reas
 OPTIONS = {"expires_in_s": None, "force": False, "yes": False, "wait": True}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("all_namespaces", [False, True])
 @pytest.mark.parametrize(
     ("change", "timeout_s", "status", "seconds", "text"),

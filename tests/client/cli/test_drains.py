@@ -169,6 +169,7 @@ async def test_a_progress_line_says_when_work_runs_out_of_time(left_s, text):
     assert text in awaited_work.describe([work])
 
 
+@pytest.mark.heavy
 async def test_commands_name_the_work_that_a_move_waits_for(
     shardctl, new_executor, operator, namespace
 ):

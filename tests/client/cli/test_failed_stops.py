@@ -37,6 +37,7 @@ WAITING_COMMANDS = [
 ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("command", WAITING_COMMANDS)
 async def test_a_failed_save_is_printed_and_changes_the_exit_code(
     shardctl, new_executor, operator, namespace, command

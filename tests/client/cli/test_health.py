@@ -80,6 +80,7 @@ async def test_a_list_shows_only_errors_that_still_apply(state, health, shown):
     assert column.cell(row) == shown
 
 
+@pytest.mark.heavy
 async def test_the_error_of_a_failed_start_is_shown(new_executor, operator, namespace):
     async def start(_shard):
         raise OSError("disk full")
@@ -129,6 +130,7 @@ async def test_a_forced_eviction_warns_in_its_dry_run(shardctl, new_executor):
     assert "two owners" in result.warnings[0]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("target", ["e1", "--host h1", "--zone eu"])
 async def test_a_drain_lists_its_failed_stops(shardctl, new_executor, operator, namespace, target):
     async def stop(_shard):
@@ -218,6 +220,7 @@ async def test_failing_shards_with_long_keys_fit_into_100_columns():
     assert max(map(cell_len, narrow.splitlines())) <= 80
 
 
+@pytest.mark.heavy
 async def test_the_age_of_a_shards_oldest_job_is_shown(shardctl, cluster, operator, namespace):
     executor = Executor(cluster.endpoints, namespace=namespace, name="e1")
     may_end = asyncio.Event()

@@ -60,6 +60,7 @@ async def test_the_status_names_the_executors_that_a_rebalance_is_for(
             assert "e1, e2" in (await shardctl("balance status -o wide")).out
 
 
+@pytest.mark.heavy
 async def test_the_status_after_bursts_names_the_gap_and_nothing_skipped(
     shardctl, new_executor, cluster, operator, namespace
 ):
@@ -105,6 +106,7 @@ async def test_load_that_is_left_uneven_is_explained_without_a_warning(
             assert gap in await read_metrics(cluster)
 
 
+@pytest.mark.heavy
 async def test_a_backed_off_executor_is_shown_in_the_list_check_status_and_metrics(
     shardctl, new_executor, cluster, operator, namespace
 ):

@@ -68,6 +68,7 @@ CASES = [
 ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("case", CASES, ids=lambda case: f"{case.command}: {case.warning}")
 async def test_a_dry_run_and_its_real_run_give_the_same_warning(
     shardctl, new_executor, namespace, case

@@ -83,6 +83,7 @@ def raise_simulated_bug(*_):
     raise ZeroDivisionError
 
 
+@pytest.mark.heavy
 async def test_an_internal_error_while_applying_assignments_ends_the_executor(fake, callback_log):
     async def run_executor():
         async with fake.new_executor(callback_log) as executor:
@@ -108,6 +109,7 @@ async def test_an_internal_error_in_a_heartbeat_ends_the_executor(fake, callback
     assert callback_log.names_for("a") == ["start", "stop"]
 
 
+@pytest.mark.heavy
 async def test_an_internal_error_after_a_callback_ends_the_executor(fake, monkeypatch):
     async def run_executor():
         fake.assign()  # no shards until the bug is in place

@@ -290,6 +290,7 @@ async def test_an_executor_probes_a_follower_just_often_enough_to_stay_connected
         assert "old2" not in hosts.token_recipients
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize(
     ("state", "expected"), [("ready", "old2"), ("cut off", "old1"), ("full", "old1")]

@@ -89,6 +89,7 @@ def worker(cluster, proxy, name="a", **options):
     return cluster.executor(name, transport=proxy, **options)
 
 
+@pytest.mark.heavy
 @each_response
 async def test_a_worker_joins_afterwards_and_first_warns_of_the_status(cluster, proxy, own, caplog):
     proxy.respond(own, 15)
@@ -351,6 +352,7 @@ async def test_a_watch_outlasts_a_lost_route_but_not_its_namespace(cluster, pagi
             await anext(pages)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["fixed", "open"])
 async def test_a_list_reports_a_key_that_cannot_exist_but_no_lost_route(
     cluster, paging, kind, caplog

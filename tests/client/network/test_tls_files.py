@@ -107,6 +107,7 @@ async def serving(folder, tls=None):
         await runner.cleanup()
 
 
+@pytest.mark.heavy
 @BOTH_LOOPS
 @pytest.mark.parametrize("is_system_file", [False, True])
 def test_an_added_ca_is_trusted_and_a_removed_one_is_not(

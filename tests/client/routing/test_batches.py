@@ -81,6 +81,7 @@ async def park(cluster, key):
     await cluster.advance(2)
 
 
+@pytest.mark.heavy
 async def test_new_keys_are_created_in_bulk_and_not_rejected(cluster, fleet, router, lookups):
     items = numbered(2 * KEYS_MAX + 1)
     fleet.start_s.update(dict.fromkeys(items, 0.01))
@@ -125,6 +126,7 @@ async def test_each_bad_key_has_its_outcome_and_delays_no_other(cluster, fleet, 
     assert cluster.now() - began_at < 0.1
 
 
+@pytest.mark.heavy
 async def test_only_the_keys_beyond_a_full_namespace_are_refused(fleet, router):
     result = await router.call_many(numbered(MAX_SHARDS + 5), fleet.send)
     assert Counter(outcomes(result).values()) == {"delivered": MAX_SHARDS, "refused": 5}
@@ -255,6 +257,7 @@ async def test_a_send_that_began_before_the_deadline_may_finish():
     assert "its owner 'a'" in str(result.timed_out["z"])
 
 
+@pytest.mark.heavy
 async def test_the_keys_of_a_crashed_owner_reach_the_next_with_few_attempts(cluster, fleet, router):
     items = numbered(200)
     await router.call_many(items, fleet.send)

@@ -103,6 +103,7 @@ async def test_a_frozen_router_follows_the_tests_move():
     assert await router.call("x", send) == "b"
 
 
+@pytest.mark.heavy
 async def test_one_refresh_answers_each_key_of_a_batch_once(cluster, router):
     owners = await asyncio.gather(*map(router.lookup, range(100)))
     await cluster.advance(5)

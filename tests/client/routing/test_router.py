@@ -107,6 +107,7 @@ async def test_a_lookup_returns_the_same_owner_as_the_table(cluster, namespace, 
         assert await router.lookup("a") == owner
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("fallback_fleet", [None, {"e1": "e1:80"}])
 async def test_a_lookup_without_executors_ends_with_its_deadline(
     cluster, namespace, fallback_fleet

@@ -62,6 +62,7 @@ class Database:
         await self.save(shard, key, None)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "20"))))
 @pytest.mark.usefixtures("virtual_time")
 async def test_random_uses_lose_nothing(seed):

@@ -50,6 +50,7 @@ async def holds(cluster):
     return str(await cluster.operator().balance("test"))
 
 
+@pytest.mark.heavy
 async def test_an_executor_without_its_database_has_no_shards_until_that_works(tmp_path):
     broken, working = SqlStore(tmp_path / "mount/db"), SqlStore(tmp_path / "db")
     async with LocalCluster(shard_count=8) as cluster:
@@ -129,6 +130,7 @@ class Outage:
         return (await self.operator.events("test", kinds=["stop_failed"])).events
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("shard_count", "is_shared"),
     [(4, True), (4, False), (1, True)],
@@ -156,6 +158,7 @@ async def test_a_retried_save_is_reported_as_unsaved_until_it_succeeds(
     assert "save_failed" in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("ending", ["exit", "move", "move with a caught error"])
 async def test_a_save_that_is_given_up_is_a_failed_stop(tmp_path, monkeypatch, ending):
     store = SqlStore(tmp_path / "db")
@@ -200,6 +203,7 @@ async def test_an_exit_without_a_limit_outlasts_an_outage_of_a_minute(tmp_path, 
         assert await outage.failed_stops() == []
 
 
+@pytest.mark.heavy
 async def test_changes_that_a_failed_task_loses_are_a_failed_stop(tmp_path, monkeypatch):
     store = SqlStore(tmp_path / "db")
     async with LocalCluster(shard_count=1) as cluster:

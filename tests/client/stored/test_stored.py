@@ -375,6 +375,7 @@ async def test_a_move_saves_first_and_the_new_owner_loads_only_what_is_used(stor
             assert service.stored._caches == {}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("finish_timeout_s", [None, 300])
 @pytest.mark.parametrize("stalled_s", [0, 3])
 async def test_a_move_waits_for_a_store_that_stalls(store, finish_timeout_s, stalled_s):

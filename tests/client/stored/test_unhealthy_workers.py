@@ -59,6 +59,7 @@ async def test_a_shard_stays_on_an_unhealthy_worker_until_it_is_saved(is_shared,
             assert a.database.values == {"0": {"count": 1}, "1": {"count": 1}}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("options", [{}, {"finish_timeout_s": 60}], ids=["default", "waiting"])
 async def test_a_change_just_before_the_move_is_not_lost(options):
     keys = [str(number) for number in range(30)]
@@ -84,6 +85,7 @@ async def test_a_change_just_before_the_move_is_not_lost(options):
             assert [key for key in keys if a.database.values[key]["count"] == 2] == changed
 
 
+@pytest.mark.heavy
 async def test_with_a_health_check_a_move_waits_minutes_for_failing_saves():
     async with LocalCluster(shard_count=1) as cluster:
         a, b = Worker(cluster, "a"), Worker(cluster, "b")

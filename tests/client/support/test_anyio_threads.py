@@ -51,6 +51,7 @@ async def assert_threads_are_measured():
     assert_shares(recorder, a=a, b=recorder.call("b", burn_cpu, 0.1))
 
 
+@pytest.mark.heavy
 async def test_an_earlier_tracer_sees_names_and_may_restore_anyios_function():
     functions = install_tracer()
     await assert_threads_are_measured()

@@ -41,6 +41,7 @@ sys.exit(asyncio.run(main()))
 """
 
 
+@pytest.mark.heavy
 def test_a_forked_child_may_act_on_nothing():
     result = subprocess.run(
         [sys.executable, "-c", FORK_WHILE_OWNING_A_SHARD], timeout=30, check=False
@@ -122,6 +123,7 @@ os._exit(os.waitstatus_to_exitcode(os.wait()[1]))
 """
 
 
+@pytest.mark.heavy
 def test_an_executor_that_was_entered_before_a_fork_raises_and_ends_in_the_child():
     output = subprocess.check_output([sys.executable, "-c", ENTERED_BEFORE_THE_FORK], text=True)
     assert output.count("enter it after the fork") == 3
@@ -197,6 +199,7 @@ sys.exit(asyncio.run(main()))
 """
 
 
+@pytest.mark.heavy
 def test_measuring_load_in_a_forked_child_does_not_deadlock():
     result = subprocess.run(
         [sys.executable, "-c", FORK_WHILE_HOLDING_LOAD_LOCKS], timeout=30, check=False

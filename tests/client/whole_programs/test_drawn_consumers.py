@@ -183,6 +183,7 @@ each_seed = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.heavy
 @each_seed
 async def test_planned_stops_lose_no_message(seed, caplog):
     queues = Queues(random.Random(seed), longest_s=6)
@@ -241,6 +242,7 @@ async def test_jobs_and_rare_long_messages_cause_no_loss_and_no_long_pause(seed,
     assert "_interrupted" not in caplog.text
 
 
+@pytest.mark.heavy
 @each_seed
 async def test_a_lost_lease_gives_no_overlap(seed):
     queues = Queues(rng := random.Random(seed), longest_s=30)
@@ -267,6 +269,7 @@ EXAMPLES = [
 ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("source", EXAMPLES, ids=range(5))
 async def test_the_guides_examples_need_no_inference(source, monkeypatch, caplog):
     async def poll(key):

@@ -54,6 +54,7 @@ def worker(cluster, name, program, database, keys=KEYS):
     return program(database, keys=keys, **options)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("program", "timeout_s"),
     [(with_generator, 0), (with_task, 0), (with_callbacks, 0), (with_generator, 10)],
@@ -88,6 +89,7 @@ async def test_tenants_whose_saves_always_fail_do_not_keep_a_new_worker_empty():
             assert database.lost
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("timeout_s", [0, 3])
 async def test_an_outage_that_begins_in_a_fast_rebalance_costs_one_turn_of_stops(timeout_s):
     database, keys = Database(timeout_s), [f"t{number}" for number in range(600)]

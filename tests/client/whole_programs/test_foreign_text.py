@@ -50,6 +50,7 @@ async def test_a_failure_may_name_a_file_that_is_not_utf_8():
             assert [event.detail for event in page.events] == [r"cannot write caf\udce9"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("hostname", ["(none)", "Jürgens MacBook", "主机", "-a", "caf\udce9"])
 async def test_an_executor_joins_whatever_the_hostname(monkeypatch, hostname):
     monkeypatch.setattr(socket, "gethostname", lambda: hostname)

@@ -101,6 +101,7 @@ async def check(program, kind):
         assert await results_as_a_task(program, kind, event) == [expected], event
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "kind", ["task", "owner", pytest.param("stops_itself", marks=pytest.mark.long)]
 )

@@ -81,6 +81,7 @@ async def service():
         yield service
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("start_s", [0.0, 0.033])
 async def test_a_first_request_waits_only_for_the_start(service, start_s):
     service.start_s = start_s
@@ -91,6 +92,7 @@ async def test_a_first_request_waits_only_for_the_start(service, start_s):
     assert service.transport.requests_by_route["owner"] == request_count  # one lookup per key
 
 
+@pytest.mark.heavy
 async def test_assignments_that_no_request_waits_for_are_polled_at_a_limited_rate(service):
     # These requests first make the polls skip the rate limit, which must apply again afterwards.
     for number in range(60):

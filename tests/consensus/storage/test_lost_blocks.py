@@ -112,6 +112,7 @@ def damaged_copies(files, earlier, kind):
                 yield f"block {number} of {name}", files | {name: damaged}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["zeroed", "stale", "misplaced"])
 @pytest.mark.parametrize("step", [8, 14, 18, -2, -1])
 def test_a_damaged_block_is_refused_or_harmless(history, load, kind, step):
@@ -157,6 +158,7 @@ def test_a_changed_generation_does_not_hide_a_lost_wal(history, load, ram_dir):
         assert load(files | {FILE_NAME: main}) is None, offset
 
 
+@pytest.mark.heavy
 def test_a_stale_or_shortened_file_is_refused_or_harmless(history, load):
     for step in (14, -2, -1):
         files, state = history[step]
@@ -192,6 +194,7 @@ def test_a_torn_last_write_is_accepted(history, load):
     assert False in outcomes
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["zeroed", "stale", "misplaced"])
 def test_after_a_power_failure_only_damage_to_the_last_writes_can_go_unnoticed(history, load, kind):
     """The record file is then out of date. One block can hold the ends of two commits."""

@@ -56,6 +56,7 @@ async def presented_serial(n1: LoneMember, cert_dir):
     return certificate["serialNumber"].lstrip("0")
 
 
+@pytest.mark.heavy
 async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(
     n1: LoneMember, cert_dir
 ):
@@ -73,6 +74,7 @@ async def test_a_renewed_certificate_is_shown_on_new_links_and_old_links_stay(
     assert connected_peers(n1.node) == {"n3"}
 
 
+@pytest.mark.heavy
 async def test_a_half_renewed_certificate_is_not_used_until_complete(
     n1: LoneMember, cert_dir, tmp_path, caplog
 ):

@@ -134,6 +134,7 @@ async def test_a_frame_above_the_limit_ends_the_link_before_it_is_read(n1: LoneM
     assert not connected_peers(n1.node)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("warn_after_s", "level"), [(3600, "INFO"), (0, "WARNING")])
 async def test_the_log_level_of_an_unreachable_peer(monkeypatch, caplog, warn_after_s, level):
     def logged_levels():
@@ -174,6 +175,7 @@ async def test_a_member_that_does_not_read_is_congested_and_then_loses_its_link(
     assert not links.is_congested("n2")
 
 
+@pytest.mark.heavy
 async def test_a_silent_link_is_closed_in_time_only_with_the_keepalive_patch():
     dead_after_s = 0.4
     settings = {"has_timeouts": True, "link_dead_after_s": dead_after_s}

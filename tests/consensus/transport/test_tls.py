@@ -55,6 +55,7 @@ def decoded_frames(monkeypatch):
     return frames
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("run", [asyncio.run, uvloop.run], ids=["asyncio", "uvloop"])
 def test_a_cluster_under_tls_commits_large_and_small_entries(run, cert_dir):
     async def scenario():

@@ -44,6 +44,7 @@ def among_1000(monkeypatch):
     monkeypatch.setattr(idle_turns, "IDLE_TURNS_PER_S", idle_turns.IDLE_TURNS_PER_S / 1_000)
 
 
+@pytest.mark.heavy
 def test_among_1000_a_namespace_has_a_turn_every_5_s_or_without_executors_every_30_s():
     world, turns = fill_cluster(World()), Counter()
     world.controller.step = counting(world.controller.step, turns)
@@ -62,6 +63,7 @@ def counting(step, turns):
     return counted
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("is_full", "limit_s"), [(False, 1), (True, 5)])
 def test_a_failure_report_waits_for_the_next_turn(is_full, limit_s):
     world, waits_s = TaskWorld(policy=RARE_PASSES), []

@@ -64,6 +64,7 @@ def test_first_placement_follows_capacities_and_pins():
     assert shard_record(state, pinned).executor == "e8"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("shares", [[2_500] * 4, [50, 2_000] * 3, [10] * 20 + [8_000]])
 def test_the_largest_bundles_give_no_executor_more_than_its_share(shares):
     state = state_with_unassigned_shards(capacities=map(float, shares), shards=sum(shares))

@@ -10,6 +10,7 @@ from tests.core.controller_world import fast_balancing_policy
 from tests.core.failures.decisions.task_worlds import ListedTaskWorld
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_election", [False, True])
 def test_shards_that_only_a_broken_executor_lists_run_soon_after_its_repair(has_election):
     world = ListedTaskWorld()

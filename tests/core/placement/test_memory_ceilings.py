@@ -90,6 +90,7 @@ def test_a_shard_that_outgrew_the_ceiling_starts_again_after_a_redeploy(mode):
     assert not hold_messages(world).keys() & {"max_memory", "misplaced"}
 
 
+@pytest.mark.heavy
 def test_shards_too_large_for_the_remaining_executor_are_retried_one_per_interval():
     world = world_with_executors(["large"], shards=2, max_memory_per_executor=1000)
     world.shard_memory = {"0": 400, "1": 400}
@@ -144,6 +145,7 @@ def world_waiting_for_free_memory():
     return world
 
 
+@pytest.mark.heavy
 def test_shards_whose_last_report_exceeds_the_free_memory_are_tried_slowly():
     world = world_waiting_for_free_memory()
     world.shard_memory |= {"1": 5, "2": 5}
@@ -153,6 +155,7 @@ def test_shards_whose_last_report_exceeds_the_free_memory_are_tried_slowly():
     assert world.shard_counts == {"e1": 3}
 
 
+@pytest.mark.heavy
 def test_no_further_shard_is_tried_once_a_retried_one_exceeded_the_ceiling():
     # The first shard that is tried still needs 40, so the second keeps waiting.
     world = world_waiting_for_free_memory()

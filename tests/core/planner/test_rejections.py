@@ -150,6 +150,7 @@ def test_a_move_deferred_by_the_handoff_limit_is_reported_as_limited() -> None:
     assert RejectionRule.LIMIT in {rejection.rule for rejection in rejections}
 
 
+@pytest.mark.heavy
 @given(fleet=arbitrary_fleets())
 def test_rejections_are_few_and_agree_with_the_plan_and_with_their_worth(fleet: Fleet) -> None:
     plan, rejections = plan_and_list_rejections(fleet, replace(ONE_HANDOFF_EACH, budget=3))

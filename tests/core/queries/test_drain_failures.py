@@ -196,6 +196,7 @@ def hang_on_e1(world, seconds):
     return key
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_leader_new", [False, True])
 def test_a_start_that_already_hung_delays_no_host_until_it_has_worked(world, is_leader_new):
     key = hang_on_e1(world, 305)
@@ -219,6 +220,7 @@ def test_a_shorter_start_is_awaited_and_named_and_never_counts_as_failing(world)
     assert results == [("starting", [key]), ("ok", [])]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("ending", ["repair", "drain", "cordon", "exit"])
 def test_a_worker_without_its_store_fails_a_strict_drain_while_it_is_in_service(ending):
     world = stored_world()

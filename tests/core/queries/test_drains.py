@@ -150,6 +150,7 @@ def test_a_slow_failure_is_not_cured_by_another_move(world):
     assert final(world.run_for(10)) == "ok"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("fault", ["silence", "store", "task"])
 def test_the_numbers_stay_current_after_the_drain(world, fault):
     assert final(begin_drain(world).run_for(400)) == "ok"

@@ -226,6 +226,7 @@ def test_pins_block_a_pass():
     assert "blocked/pinned" not in holds_by_name(world)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("capacity", "expected_hold"),
     [(11.0, "blocked/floor"), (20.0, "skipped/nothing_worth_it"), (1000.0, "skipped/quiet")],
@@ -253,6 +254,7 @@ def test_failover_happens_at_the_announced_time():
     assert "failover/waiting" not in holds_by_name(world)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("crashed_count", [3, 6])
 def test_failover_without_room_announces_no_time(crashed_count):
     # Each executor has a load of 2, so none has room for another shard.

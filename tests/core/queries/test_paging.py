@@ -79,6 +79,7 @@ def test_an_election_and_the_retries_after_it_do_not_page_again(place):
         assert holds == {"parked": Severity.NOTICE}
 
 
+@pytest.mark.heavy
 @IN_STARTS_AND_TASKS
 def test_a_broken_shard_hides_neither_the_next_one_nor_an_outage(place):
     world = new_world()
@@ -92,6 +93,7 @@ def test_a_broken_shard_hides_neither_the_next_one_nor_an_outage(place):
     assert PAGING.intersection(*samples(world.run_for(70), 60))
 
 
+@pytest.mark.heavy
 @IN_STARTS_AND_TASKS
 def test_a_large_share_of_broken_shards_keeps_paging_through_an_election(place):
     world = new_world()

@@ -181,11 +181,13 @@ def check_all_seeds(
                 assert invariant_violations(model.state) == [], f"seed {seed}, {step}"
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(300)
 def test_recovery_never_creates_two_owners_and_keeps_the_invariants() -> None:
     check_all_seeds(checks_invariants=True)
 
 
+@pytest.mark.heavy
 def test_reporting_survivor_keeps_its_shards() -> None:
     claimed = 0
     for seed in range(SEEDS):

@@ -294,6 +294,7 @@ def test_the_heartbeats_of_other_executors_are_accepted_during_a_removal() -> No
 # Random command sequences.
 
 
+@pytest.mark.heavy
 def test_invariants_hold_with_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
     steps_with_removal = 0
@@ -309,6 +310,7 @@ def test_invariants_hold_with_small_batches(monkeypatch: pytest.MonkeyPatch) -> 
     assert steps_with_removal > HISTORY_COUNT
 
 
+@pytest.mark.heavy
 def test_ownership_is_exclusive_with_small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(removal, "BATCH_SHARDS", 1)
     for seed in range(2 * HISTORY_COUNT):

@@ -26,6 +26,7 @@ def with_changes_applied(old_set, changes, namespace, executor):
     return sorted(unchanged + delta)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "limit", [70, assignments.LOGGED_KEYS_MAX], ids=["at most three entries", "default"]
 )

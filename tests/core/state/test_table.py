@@ -34,6 +34,7 @@ def table_and_dict_after(changes):
     return table, plain
 
 
+@pytest.mark.heavy
 @given(CHANGES, KEYS)
 def test_table_behaves_like_dict(changes, key):
     table, plain = table_and_dict_after(changes)

@@ -218,6 +218,7 @@ def test_reported_keys_reuse_the_strings_of_the_replicated_state() -> None:
     assert soft.reports.keys["e1"] is last_report.keys
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", range(20))
 def test_the_fast_path_matches_the_general_path_as_assignments_change(seed: int) -> None:
     rng, state = random.Random(seed), state_with(executors=3, shards=30)

@@ -160,6 +160,7 @@ async def test_a_namespace_in_its_claim_window_is_compared_only_if_it_is_small(
         assert (await operator.shard("fixed", "1")).state == "parked"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("fails_after", [None, 1, 2, 3, 5, 7, 9])
 async def test_replace_makes_a_standby_equal_to_the_backup(tmp_path, fails_after):
     """Restore an older backup, then a newer one with `replace`.

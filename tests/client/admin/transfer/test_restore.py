@@ -24,6 +24,7 @@ from tests.client.admin.transfer.clusters import (
 from tests.client.callback_log import CallbackLog
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_lost", [False, True], ids=["live cluster", "after a state loss"])
 async def test_running_executors_keep_their_shards_through_a_repeated_restore(backup_file, is_lost):
     log = CallbackLog()

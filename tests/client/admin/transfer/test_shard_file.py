@@ -151,6 +151,7 @@ RECORDS = st.builds(
 ).filter(lambda record: record.parked is not None or record.parked_until_ms is None)
 
 
+@pytest.mark.heavy
 @given(st.lists(RECORDS, max_size=4, unique_by=lambda record: record.key))
 def test_round_trip_is_exact(records):
     assert parse(to_csv(records)) == records

@@ -70,6 +70,7 @@ async def advance_and_assert_one_owner(cluster, log, seconds):
         assert len(acting) == len(set(acting)), f"a shard has two owners: {acting}"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_election", [False, True])
 async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_path, has_election):
     log = CallbackLog()
@@ -96,6 +97,7 @@ async def test_a_standby_waits_one_lease_after_the_first_executor_arrives(tmp_pa
         transports["e3"].cluster = standby  # so that it can leave
 
 
+@pytest.mark.heavy
 async def test_a_new_executor_on_a_standby_gets_shards_only_after_the_old_leases_end(tmp_path):
     log = CallbackLog()
     async with (

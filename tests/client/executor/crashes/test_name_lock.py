@@ -97,6 +97,7 @@ def test_the_next_holder_learns_the_killed_incarnation(tmp_path):
     name_lock.close()
 
 
+@pytest.mark.heavy
 def test_children_of_a_dead_process_do_not_hold_its_lock(tmp_path):
     process, child_pids = start_holder(tmp_path, "--with-children")
     try:

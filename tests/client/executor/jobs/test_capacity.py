@@ -20,6 +20,7 @@ async def utilisation(site):
     return (await site.cluster.operator().executor("test", "a")).utilisation
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "expected"), [({}, 0.2), ({"max_concurrent_jobs": 4}, 0.5), ({"capacity": 5}, 0.4)]
 )
@@ -33,6 +34,7 @@ async def test_utilisation_is_the_share_of_slots_unless_a_capacity_is_declared(
     assert await utilisation(site) == pytest.approx(expected, rel=0.15)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "high_mark", "is_refused"),
     [({}, None, False), ({"capacity": 10}, None, True), ({}, 0.9, True)],
@@ -51,6 +53,7 @@ async def test_only_a_limit_that_the_user_has_set_refuses_a_drain(
         await operator.drain_executor("test", "a", reason="reboot")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("options", "tenants", "severity"),
     [({}, 10, "notice"), ({"capacity": 10}, 10, "blocking"), ({}, 30, "blocking")],
@@ -64,6 +67,7 @@ async def test_full_slots_fail_no_check_while_runs_keep_up(site, options, tenant
     assert [hold.severity for hold in holds if hold.kind == "saturated"] == [severity]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("idle_jobs", "options"), [(0, {}), (5, {}), (5, {"capacity": 10})])
 async def test_saturation_names_the_reservation_while_slots_are_idle(site, idle_jobs, options):
     async def do_nothing(_shard):
@@ -172,6 +176,7 @@ async def test_idle_jobs_reserve_one_slot_between_them(site):
     assert site.most_active == 9
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("hours", ["*", "8"], ids=["hourly", "daily"])
 @pytest.mark.parametrize("every", [30, lambda _: 30], ids=["constant", "own"])
 async def test_jobs_that_hang_in_turn_leave_a_frequent_job_its_slot(site, every, hours):

@@ -16,6 +16,7 @@ async def states(site, **options):
     return [(row.key, row.state) for row in page.shards]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("period_s", [5, 60], ids=["unstored", "stored"])
 async def test_shards_are_listed_worst_first_also_after_an_election(site, period_s):
     site.duration_s = lambda _, key: DAY if key == "1" else 0
@@ -35,6 +36,7 @@ async def test_shards_are_listed_worst_first_also_after_an_election(site, period
     assert await states(site, state="failing") == []
 
 
+@pytest.mark.heavy
 async def test_a_burst_is_counted_beyond_the_shards_that_a_heartbeat_names(site):
     site.duration_s = lambda *_: 600
     await site.start("a", schedule={"cron": "1 8 * * *"}, max_concurrent_jobs=150)

@@ -52,6 +52,7 @@ async def lose_state(site, worker):
     await worker.leave()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("duration_s", [0.0, 3.0], ids=["just_ended", "under_way"])
 @pytest.mark.parametrize(
     "event",

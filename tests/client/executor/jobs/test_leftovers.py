@@ -78,6 +78,7 @@ async def wait_in_real_time(event):
         await asyncio.sleep(0)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("call", "timeout_s"),
     [
@@ -222,6 +223,7 @@ async def test_failed_runs_search_many_tasks_less_often(site):
     assert 5 <= sum(map(len, site.begun.values())) <= 11
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("fails", [False, True])
 @pytest.mark.parametrize("kind", ["thread", "task"])
 async def test_a_shared_clients_listener_does_not_end_the_job(

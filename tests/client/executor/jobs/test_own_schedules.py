@@ -70,6 +70,7 @@ async def test_each_tenant_has_its_period_and_follows_an_edit(site):
     assert {key: set(site.gaps_s(key)) for key in "ade"} == {"a": set(), "d": {2}, "e": {3}}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("argument", "before", "after", "expected"),
     [
@@ -111,6 +112,7 @@ async def test_a_job_that_is_turned_on_again_makes_up_nothing(site, argument, va
     assert len(site.done["a"]) == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("argument", "good", "bad", "message"),
     [
@@ -211,6 +213,7 @@ async def test_a_new_period_keeps_the_latest_due_time_and_its_attempts(site):
     assert site.begun["a"][5] > START  # and not a time of the new period that was never due
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("then", ["stay", "deploy"])
 @pytest.mark.parametrize(
     "values", [(YEARLY, SOON, f"{SOON} "), (SOON, f"{SOON} ", YEARLY)], ids=["first", "last"]
@@ -231,6 +234,7 @@ async def test_either_of_two_edits_during_a_requested_run_may_be_the_change(site
     assert site.begun["a"][1:] == [START + timedelta(minutes=2)]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("before", "after", "runs"), [(YEARLY, SOON, 1), (SOON, YEARLY, 0)])
 @pytest.mark.parametrize("then", ["restart", "move"])
 async def test_an_edit_applies_while_its_restart_waits(site, then, before, after, runs):
@@ -275,6 +279,7 @@ async def test_a_new_version_brings_the_retry_of_a_constant_schedule_forward(sit
     assert site.begun["a"] == 2 * site.done["a"] != []
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("fault", "count", "is_ready"),
     [("zone", 4, True), ("zone", 24, False), ("request", 4, True), ("hang", 30, False)],

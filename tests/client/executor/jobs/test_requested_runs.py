@@ -113,6 +113,7 @@ async def test_a_request_goes_before_a_burst(site, slots):
         assert (await result_of(site, await request(site, key), timeout_s=14)).state == "succeeded"
 
 
+@pytest.mark.heavy
 async def test_requests_for_all_tenants_make_a_frequent_job_skip_no_run(site):
     site.duration_s = lambda *_: 1
     worker = site.worker("a", {"every": 20})
@@ -143,6 +144,7 @@ async def test_with_full_slots_a_request_joins_the_late_run(site):
     assert result.due < run.requested_at
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("owner", ["a", "b"])
 @pytest.mark.parametrize("retries", [None, 0, 2])
 async def test_a_request_repeats_a_failed_due_time_at_once(site, retries, owner):
@@ -253,6 +255,7 @@ RESULTS = {
 }
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("stage", STAGES)
 @pytest.mark.parametrize("event", RESULTS)
 async def test_through_a_fault_a_request_runs_at_most_once_and_its_result_is_true(

@@ -36,6 +36,7 @@ async def test_an_hour_has_about_twenty_attempts_and_one_for_each_new_owner(site
     assert 19 <= len(site.begun["0"]) <= 24 + deploys
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("retries", [0, 1, 5])
 @pytest.mark.parametrize("is_per_shard", [False, True])
 async def test_retries_are_limited_for_each_due_time_across_owners(site, retries, is_per_shard):
@@ -55,6 +56,7 @@ async def test_retries_are_limited_for_each_due_time_across_owners(site, retries
     assert [due.day for due in site.done["0"]] == [17]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("retries", [1, 3])
 @pytest.mark.parametrize("deploys", [0, 3])
 async def test_limited_retries_outlast_an_outage_of_three_minutes(site, retries, deploys):
@@ -69,6 +71,7 @@ async def test_limited_retries_outlast_an_outage_of_three_minutes(site, retries,
     assert [due.day for due in site.done["0"]] == [15]
 
 
+@pytest.mark.heavy
 async def test_a_crash_grants_no_further_attempt(site):
     schedule = DAILY | {"retries": 2}
     await start_failing(site, schedule)
@@ -80,6 +83,7 @@ async def test_a_crash_grants_no_further_attempt(site):
     assert (site.cluster.owners(), len(site.begun["0"])) == ({"0": "b"}, 3)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("retries", [0, 3])
 @pytest.mark.parametrize("batch", [2, 1], ids=["sent", "still_queued"])
 async def test_an_old_record_for_a_new_cluster_grants_no_further_attempt(

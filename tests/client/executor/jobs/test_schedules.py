@@ -41,6 +41,7 @@ def test_every_spreads_similar_keys_over_the_period_as_in_every_release():
     assert schedule.after("acme", 0) == 428262
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("zone", ["Europe/Paris", "America/Santiago", "Australia/Lord_Howe", None])
 @pytest.mark.parametrize("cron", ["0 9 * * *", "15 2 * * *", "0 0 * * *", "30 23 * * *"])
 def test_daylight_saving_neither_doubles_nor_drops_a_daily_run(zone, cron):
@@ -116,6 +117,7 @@ def test_due_times_that_other_schedulers_got_wrong(cron, zone, times):
         assert (schedule.latest("", following - 1), schedule.after("", due)) == (due, following)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "name",
     [

@@ -52,6 +52,7 @@ def test_a_wrong_constant_list_is_rejected(keys, error):
         Executor("127.0.0.1:1", namespace="test", name="a", keys=keys)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("rows", "problem"),
     [
@@ -181,6 +182,7 @@ async def test_a_partial_list_ends_only_the_shards_that_it_named():
         assert a.running().keys() == set("awxyz")
 
 
+@pytest.mark.heavy
 async def test_ten_times_the_usual_number_of_keys_start_within_seconds():
     table = Table(range(2000))
     async with LocalCluster() as cluster, follower(cluster, table), follower(cluster, table, "b"):
@@ -232,6 +234,7 @@ class Runs:
         return follower(self.cluster, keys, name, run, **options)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("policy", [{}, {"handoff": {"warmup": True}}])
 async def test_two_singletons_share_a_namespace(policy):
     async with LocalCluster(policy=policy) as cluster, contextlib.AsyncExitStack() as stack:
@@ -251,6 +254,7 @@ async def test_two_singletons_share_a_namespace(policy):
         assert runs.finished == []
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("page_bytes", [10, 32_768])
 async def test_every_key_runs_while_lists_differ_in_a_deploy(monkeypatch, page_bytes):
     monkeypatch.setattr(reports, "_PAGE_BYTES", page_bytes)
@@ -287,6 +291,7 @@ async def test_a_key_leaves_an_executor_that_no_longer_lists_it(is_cordoned):
                 assert runs.starts.count(("a", "x")) == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("offset_s", [0.0, 0.1, 1.5, 2.9])
 async def test_reads_at_different_times_move_nothing(offset_s):
     table = Table(SIX)
@@ -345,6 +350,7 @@ async def test_a_shard_that_cannot_end_runs_unless_the_list_is_strict(keys, runn
         assert ("can neither move nor end" in problem) == (running == "0")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("lists", "each_s", "running"),
     [
@@ -446,6 +452,7 @@ async def test_a_new_version_restarts_only_its_key_and_cuts_no_job(between):
     assert log.count("b starts") == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("state", ["backoff", "parked", "parked by an operator"])
 async def test_a_new_version_ends_a_backoff_or_an_automatic_park(state):
     table, working = Table((key, "old") for key in SIX), set()

@@ -33,6 +33,7 @@ async def test_a_deleted_key_does_not_move_to_an_executor_that_cannot_read(hangs
             assert b.running().keys() == {"only-b"}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("hangs", [False, True])
 async def test_an_executor_that_cannot_read_takes_over_the_keys_of_its_region(hangs):
     stale = SlowTable(SIX)

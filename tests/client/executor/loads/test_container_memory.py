@@ -113,6 +113,7 @@ async def three_workers(loads, **sizes):
         yield workers
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("virtual_time")
 async def test_two_busy_tenants_do_not_get_the_third_worker_overfilled():
     loads = {f"t{number}": 0.02 for number in range(24)}
@@ -123,6 +124,7 @@ async def test_two_busy_tenants_do_not_get_the_third_worker_overfilled():
         assert max(worker.used() for worker in workers) <= LIMIT
 
 
+@pytest.mark.heavy
 @pytest.mark.usefixtures("virtual_time")
 async def test_a_hot_worker_is_relieved_if_a_model_fills_the_others_and_its_tenants_are_tiny():
     loads = {f"t{number}": 0.02 for number in range(24)}

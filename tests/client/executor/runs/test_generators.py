@@ -222,6 +222,7 @@ async def test_both_halves_of_a_synchronous_generator_share_a_thread_and_a_conte
         assert not thread.is_alive()
 
 
+@pytest.mark.heavy
 async def test_a_hung_save_does_not_keep_the_shards_of_its_thread_from_saving(caplog):
     """Six shards share the pool's two threads, and each stop needs the thread of its start."""
     saved, hung_save_may_end = [], threading.Event()

@@ -65,6 +65,7 @@ async def test_a_generator_saves_before_the_next_owner_starts(run, kind):
     assert await log_of_move(run, kind, recorder=LoadRecorder()) == ["saved"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("kind", "expected"), [("owner", ["saved"]), ("task", [])])
 async def test_only_an_owner_closes_a_generator_that_may_be_shared(kind, expected, caplog):
     kept = []
@@ -143,6 +144,7 @@ async def test_an_owner_leaves_a_task_with_another_context_and_names_one_from_a_
     assert "task_starts_after_run namespace=test shard='0' coroutine=forever" in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("period_s", [1, 100])
 @pytest.mark.parametrize("form", ["task", "pool", "thread"])
 async def test_a_forgotten_scheduler_is_named_for_as_long_as_it_works(form, period_s):
@@ -199,6 +201,7 @@ class OwnPool(ThreadPoolExecutor):
     """The kit treats it like a pool of processes."""
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("kind", "pool_class"),
     [*((kind, None) for kind in ("owner", "task", "generator", "callbacks")), ("task", OwnPool)],
@@ -239,6 +242,7 @@ WAYS_TO_WAIT = {
 }
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["task", "generator"])
 @pytest.mark.parametrize("way", WAYS_TO_WAIT)
 async def test_a_stop_waits_for_a_call_that_it_has_overtaken_and_names_it(way, kind, caplog):
@@ -269,6 +273,7 @@ async def test_a_call_that_ends_during_the_save_is_named(caplog):
     assert "stop_overtakes_thread namespace=test shard='0' function=Event.wait" in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("remedy", "kind"), [("block", "task"), ("block", "generator"), ("second wait", "task")]
 )
@@ -295,6 +300,7 @@ async def test_a_save_can_follow_its_thread(remedy, kind, caplog):
     assert "stop_overtakes_thread" not in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["task", "generator"])
 @pytest.mark.parametrize("use", ["only started", "watched in requests", "started under a shield"])
 async def test_a_stop_does_not_wait_for_the_endless_call_of_a_library(use, kind, caplog):
@@ -334,6 +340,7 @@ async def test_a_stop_waits_for_the_thread_call_that_a_task_has_cancelled_when_a
     assert await log_of_move(run, "stops_itself") == [True]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("use", ["timed out before", "times out in the clean-up", "is shared"])
 async def test_a_stop_waits_for_no_other_thread_call(use):
     may_end, shared = threading.Event(), []
@@ -406,6 +413,7 @@ async def fail_beside(call):
         await call
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("use", "kind", "restart_s"),
     [

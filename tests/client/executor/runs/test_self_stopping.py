@@ -56,6 +56,7 @@ async def work(shard, log, duration_s):
         log.append("done")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["balance", "drain", "park", "restart", "finish", "exit"])
 @pytest.mark.parametrize("has_context", [True, False])
 async def test_every_planned_stop_asks_and_refuses_no_block(event, has_context):
@@ -204,6 +205,7 @@ async def test_balancing_lets_open_blocks_end_and_then_gives_the_task_its_whole_
         assert (log, reported_work(a)) == (["done", "asked"], [])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_context", [True, False])
 @pytest.mark.parametrize(
     ("event", "job_s", "asked_after_s"),
@@ -241,6 +243,7 @@ async def test_a_task_is_asked_after_a_job_if_there_is_time(
         assert log == ["done"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("fails_after_s", "job_s", "expected"),
     [
@@ -275,6 +278,7 @@ async def test_a_failed_task_restarts_until_a_drain_would_ask_it(fails_after_s, 
         assert not await failed_stops(cluster)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("kind", "loops", "checks_for_stop"),
     [
@@ -342,6 +346,7 @@ async def test_a_task_that_a_jobs_thread_has_asked_early_does_not_restart():
         assert runs == ["began", "asked"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("then", ["undrain", "exit", "cut", "error"])
 async def test_a_drain_that_waits_for_a_job_has_not_asked_the_task(then):
     log = []
@@ -415,6 +420,7 @@ async def test_balancing_does_not_ask_beside_a_long_block_or_a_job(other):
         assert log == ["done", "asked"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", [KIND, OWNER])
 @pytest.mark.parametrize("how", ["ignores_it", "awaits_handler", "returns", "swallows"])
 async def test_a_lost_lease_ends_a_handler_outside_of_a_task_group(how, kind, caplog):

@@ -311,6 +311,7 @@ async def test_a_request_that_deletes_the_value_restarts_the_task_without_a_fail
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
+@pytest.mark.heavy
 async def test_threads_change_and_save_the_held_value(tmp_path):
     store, saved = SqlStore(f"sqlite:///{tmp_path}/state.db", default=0), threading.Event()
 

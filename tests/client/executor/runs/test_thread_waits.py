@@ -23,6 +23,7 @@ async def may_end():
     event.set()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["exit", "drain", "lost lease"])
 @pytest.mark.parametrize("kind", ["owner", "task", "generator"])
 async def test_waits_for_threads_delay_no_save_and_the_saves_stay_limited(kind, event, may_end):
@@ -87,6 +88,7 @@ async def test_the_thread_of_a_job_delays_no_other_save(may_end):
     assert count == TENANTS
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("kind", "gap_s"), [("task", 43), ("generator", 43), ("owner", 300)])
 async def test_a_restart_waits_for_an_endless_call_as_long_as_a_next_owner(kind, gap_s, may_end):
     starts = []
@@ -104,6 +106,7 @@ async def test_a_restart_waits_for_an_endless_call_as_long_as_a_next_owner(kind,
     assert starts[1] - restarted_at == pytest.approx(gap_s, abs=1)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["task", "generator"])
 @pytest.mark.parametrize("has_peer", [False, True])
 async def test_an_exit_waits_for_a_call_within_its_own_limit(kind, has_peer, may_end):

@@ -41,6 +41,7 @@ def reported(fake):
     return fake.heartbeats[-1].get("health")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("check", "error"),
     [
@@ -166,6 +167,7 @@ def hung(monkeypatch):
     check.may_end.set()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("form", ["__call__", "in_pool", "with_own_timeout"])
 async def test_hung_threads_neither_pile_up_nor_prevent_the_return(fake, hung, form):
     async with fake.new_executor(health=getattr(hung, form)):

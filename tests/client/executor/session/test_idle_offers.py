@@ -135,6 +135,7 @@ async def test_a_shard_stays_for_min_idle_s_after_its_last_use():
         assert 15 <= fleet.executors[fleet.cluster.owners()["1"]].owned("1").activity.idle_s < 16
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("save_s", "lost"), [(0, 3), (0.5, 3), (5, 4)])
 async def test_a_burst_of_keys_costs_few_shards_while_saves_fail(save_s, lost):
     old, new = ([f"{kind}{number}" for number in range(20)] for kind in ("old", "new"))

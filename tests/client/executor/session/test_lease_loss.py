@@ -138,6 +138,7 @@ async def test_shards_stop_in_an_outage_under_the_stop_policy(fake, callback_log
         await until(lambda: callback_log.names_for("a") == ["start", "stop"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("response", "state"),
     [

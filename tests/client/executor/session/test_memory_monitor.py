@@ -65,6 +65,7 @@ async def restart_all(fleet):
         await fleet.cluster.advance(6)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("incident", [lose_a_machine_after_an_election, deploy, restart_all])
 @pytest.mark.parametrize(
     ("limit_mib", "count", "loading"),
@@ -309,6 +310,7 @@ async def test_the_ceiling_is_logged_and_has_gauges(web_worker, caplog):
     ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("policy_ttl_s", "reason"), [(None, "finished"), (600, "idle")])
 async def test_early_ends_are_counted_apart_and_logged_once_a_minute(
     web_worker, caplog, policy_ttl_s, reason

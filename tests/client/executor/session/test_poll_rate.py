@@ -19,6 +19,7 @@ from tests.client.callback_log import noop
 from tests.client.fake_coordinator import FakeCoordinator, error_response
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("lease_s", "release_timeout_s", "longest_wait_s"),
     [(10, 120, 5), (45, 30, 5), (45, 60, 10), (45, 120, 20), (600, 600, 20)],

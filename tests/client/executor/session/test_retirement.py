@@ -184,6 +184,7 @@ async def test_after_a_state_loss_a_backup_tells_which_shards_were_declared(tmp_
         assert list(service.running_shards) == list(cluster.owners()) == ["declared"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("stop_duration_s", [0.0, 3.0])
 async def test_calls_around_the_moment_of_retirement_are_all_served(stop_duration_s):
     async with two_processes(TTL_POLICY, stop_duration_s=stop_duration_s) as (_, service, a, b):
@@ -210,6 +211,7 @@ async def test_a_full_namespace_whose_shards_never_end_refuses_at_once():
         assert cluster.now() - began_at < 0.1
 
 
+@pytest.mark.heavy
 @pytest.mark.timeout(3600)
 @pytest.mark.parametrize(
     ("key_count", "max_shards"), [(500, 50), pytest.param(100_000, 1_000, marks=pytest.mark.slow)]

@@ -133,6 +133,7 @@ async def endless_block(shard):
     await loop_of_blocks(shard, 3600)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("background", "event"),
     [

@@ -197,6 +197,7 @@ async def test_a_shard_that_calls_finish_in_on_start_serves_the_request_before_i
         await cluster.until(lambda: not cluster.owners(), within_s=2)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("action", ["drain", "pin", "park", "retire"])
 async def test_shards_whose_stops_are_queued_keep_serving_and_do_not_time_out(action):
     """Eight stops of 25 s, two at a time, take far longer than the release timeout of 30 s.
@@ -273,6 +274,7 @@ async def test_an_exit_without_a_limit_finishes_the_saves_that_work(has_peer, ca
     assert caplog.text.count("exit_waits_for_saves") == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("count", "save_s", "exit_s"), [(3, 3600, 31), (200, 20, 146)])
 async def test_an_exit_without_a_limit_still_ends_and_reports_each_loss_once(count, save_s, exit_s):
     async with counter_service(save_s) as (cluster, counters), counters.new_executor("a") as a:
@@ -283,6 +285,7 @@ async def test_an_exit_without_a_limit_still_ends_and_reports_each_loss_once(cou
         assert await unfinished_keys(cluster) == sorted(set(keys) - counters.saved_counts.keys())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("back_within_s", [None, 60])
 @pytest.mark.parametrize("killed_after_s", [9, 33])
 async def test_the_leader_reports_the_saves_that_a_kill_prevents(killed_after_s, back_within_s):

@@ -78,6 +78,7 @@ async def fleet(shard_cluster: LocalCluster):
             task.cancel()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_election", [False, True])
 async def test_a_move_waits_for_a_job_while_the_shard_serves(fleet: Fleet, has_election):
     job = fleet.spawn(fleet.job(120))
@@ -100,6 +101,7 @@ async def test_a_job_that_outlasts_the_limit_is_cancelled_before_the_stop(fleet:
     assert await fleet.count_interrupted() == 1
 
 
+@pytest.mark.heavy
 async def test_work_that_begins_just_before_the_limit_can_finish(fleet: Fleet):
     fleet.spawn(fleet.job(10_000))
     await fleet.begin_move()
@@ -124,6 +126,7 @@ async def test_a_waiting_shard_takes_the_epoch_of_a_move_that_begins_again(fleet
     assert fleet.events[-3:] == ["job done", "a stops x", "b starts x"]
 
 
+@pytest.mark.heavy
 async def test_a_withdrawn_move_opens_the_shard_and_forgets_its_limit(fleet: Fleet):
     shard, operator = fleet.a.owned("x"), fleet.cluster.operator()
     job = fleet.spawn(fleet.job(LIMIT_S + 20))
@@ -267,6 +270,7 @@ async def test_a_recovery_does_not_make_a_balancing_move_required(fleet: Fleet):
         assert not shard.is_wanted_elsewhere
 
 
+@pytest.mark.heavy
 async def test_a_thread_that_outlasts_the_limit_is_reported_as_a_failed_stop(fleet: Fleet):
     block = fleet.a.owned("x").in_use()
     thread = threading.Thread(target=block.__enter__)

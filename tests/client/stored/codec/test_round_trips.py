@@ -127,6 +127,7 @@ def save_and_load(library, kind, value, *, as_default):
     return store_codec.decode(snapshot)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("library", RECORDS)
 def test_a_value_without_a_flaw_comes_back_equal_and_without_a_warning(library, caplog):
     for seed in SEEDS:
@@ -135,6 +136,7 @@ def test_a_value_without_a_flaw_comes_back_equal_and_without_a_warning(library, 
         assert (loaded, caplog.text) == (value, ""), seed
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("library", RECORDS)
 def test_a_flaw_is_named_and_a_wrong_row_is_refused(library, caplog):
     for seed in SEEDS:
@@ -151,6 +153,7 @@ def test_a_flaw_is_named_and_a_wrong_row_is_refused(library, caplog):
         assert f"value{path}" in message or f"value{json_path}" in message, seed
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("library", ["dataclass", "msgspec", "pydantic"])
 def test_unknown_fields_are_kept_at_any_depth(library):
     def add_field(data):

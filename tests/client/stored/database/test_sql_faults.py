@@ -156,6 +156,7 @@ def test_a_statement_that_arrives_after_its_deadline_does_nothing(db, url):
     assert rows(db) == []
 
 
+@pytest.mark.heavy
 @on_all_databases
 async def test_a_delayed_first_write_does_not_undo_a_deletion(db, url, monkeypatch):
     def delay_first(table, *arguments):
@@ -336,6 +337,7 @@ def refused(monkeypatch):
     return keys
 
 
+@pytest.mark.heavy
 @on_all_databases
 @pytest.mark.parametrize("keys", ["a", "abc"])
 async def test_changes_outlast_a_trigger_that_refuses_every_update(db, url, keys, refused, caplog):
@@ -384,6 +386,7 @@ async def test_a_bad_value_that_nobody_awaits_is_discarded(
             assert stored.value == 0
 
 
+@pytest.mark.heavy
 @on_all_databases
 @pytest.mark.parametrize(
     ("event", "condition", "expected"),

@@ -62,6 +62,7 @@ async def test_transactions_are_saved_one_after_the_other_and_not_by_a_former_ow
     assert rows(db)[0][2] == '{"count":25}'
 
 
+@pytest.mark.heavy
 @on_all_databases
 async def test_many_keys_and_odd_ones_come_back_unchanged(url):
     keys = ["a", "A", "a ", "é", "e", "😀" * 64, "x" * 256, "' OR 1 --", "%s ? {}", "1", "01"]
@@ -350,6 +351,7 @@ async def test_a_newer_value_follows_a_write_whose_response_was_lost(db, url, mo
     assert [row[2:4] for row in rows(db)] == [("2", 2)]
 
 
+@pytest.mark.heavy
 async def test_a_load_waits_until_a_delayed_write_has_expired(tmp_path, monkeypatch):
     def delay(_table, *arguments):
         delayed.append(arguments)

@@ -64,6 +64,7 @@ def test_a_change_inside_each_type_is_hidden_and_then_reaches_the_original(make)
     assert (describe(shared, {}), inner) == (edited, ["first", "block"])
 
 
+@pytest.mark.heavy
 def test_edits_of_the_copy_are_hidden_and_then_equal_the_same_edits_in_place(makers):
     for seed in SEEDS:
         shared, direct = Twin(seed, makers), Twin(seed, makers)
@@ -77,6 +78,7 @@ def test_edits_of_the_copy_are_hidden_and_then_equal_the_same_edits_in_place(mak
         assert not dead_copy.is_changed(shared.value), seed
 
 
+@pytest.mark.heavy
 def test_a_block_that_raises_leaves_only_the_edits_of_others(makers):
     for seed in SEEDS:
         shared, direct = Twin(seed, makers), Twin(seed, makers)
@@ -88,6 +90,7 @@ def test_a_block_that_raises_leaves_only_the_edits_of_others(makers):
         assert shared.describe() == direct.describe(), seed
 
 
+@pytest.mark.heavy
 def test_refused_edits_leave_no_trace(makers):
     for seed in SEEDS:
         shared = Twin(seed, makers)
@@ -100,6 +103,7 @@ def test_refused_edits_leave_no_trace(makers):
         assert (shared.describe(), describe(draft.value, shared.labels)) == (before, edited), seed
 
 
+@pytest.mark.heavy
 def test_beside_other_edits_either_both_stay_or_only_those(makers):
     """After its random edits, each side adds a mark to one list."""
     outcomes = Counter()

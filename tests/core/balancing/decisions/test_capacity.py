@@ -88,6 +88,7 @@ def scaled(loads, total):
     return [load * factor for load in loads]
 
 
+@pytest.mark.heavy
 @WITH_AND_WITHOUT_LOW_MARK
 @pytest.mark.parametrize(
     "seed", [*range(5), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(5, 100))]
@@ -100,6 +101,7 @@ def test_the_advice_is_true_for_random_loads(seed, low_mark):
     check_advice(world_with(loads, executors, low_mark=low_mark))
 
 
+@pytest.mark.heavy
 @WITH_AND_WITHOUT_LOW_MARK
 @pytest.mark.parametrize(
     ("file_name", "executors", "mean"),
@@ -133,6 +135,7 @@ def test_a_shard_above_the_mark_counts_as_one_executor(low_mark):
     check_advice(world)
 
 
+@pytest.mark.heavy
 @WITH_AND_WITHOUT_LOW_MARK
 @pytest.mark.parametrize("simulated_max", [0, capacity.SIMULATED_SHARDS_MAX])
 @pytest.mark.parametrize("big", [0.78, 2.5])
@@ -216,6 +219,7 @@ def test_the_reserved_shards_of_a_restarting_executor_count():
     assert needed(world.run_for(seconds=5)) == 3
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("loads", "size"),
     [

@@ -26,6 +26,7 @@ def play_until_the_pool_waits(world):
     raise AssertionError("the pool never waited")
 
 
+@pytest.mark.heavy
 def test_a_busy_fleet_comes_to_rest_and_says_why_it_waits():
     world = overloaded_fleet()
     assert "saturated/shared_wait" not in holds_by_name(world.play(2))
@@ -47,6 +48,7 @@ def test_another_pool_is_relieved_as_quickly_as_ever():
     assert world.play(6).keys_owned_by("e4") != keys
 
 
+@pytest.mark.heavy
 def test_the_wait_does_not_delay_the_advice_to_add_executors():
     world = overloaded_fleet(policy=balancer_policy(high_mark=0.9))
     play_until_the_pool_waits(world)

@@ -2,6 +2,8 @@
 
 from dataclasses import replace
 
+import pytest
+
 from coordinator.core.balancing.decisions.options import options_for
 from coordinator.core.balancing.trackers.failed_moves import HOLD_S, PAUSES, FailedMoves
 from coordinator.core.balancing.trackers.modes import TUNE
@@ -107,6 +109,7 @@ def test_a_trial_is_what_limits_the_moves():
     assert reason() is BlockedReason.BUDGET
 
 
+@pytest.mark.heavy
 def test_stops_that_hang_count_as_failed():
     world = Saving()
     world.executors["e1"].hangs_stopping = set(world.owners)

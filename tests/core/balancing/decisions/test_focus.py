@@ -53,6 +53,7 @@ def elect(world):
     world.soft_state.balancer.tuning_from = inf
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "interrupt",
     [lambda _: None, elect, lambda world: world.add_executor("second")],

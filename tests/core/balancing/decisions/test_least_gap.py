@@ -74,6 +74,7 @@ def test_the_moved_part_is_capped_and_decays():
     assert [churn.moved_ratio(pool, MEMORY_S) for pool in "abc"] == pytest.approx([0.9 / e, 0.1, 0])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("settings", "gap", "stays"),
     [
@@ -118,6 +119,7 @@ def test_only_fine_tuning_and_hot_executors_have_a_least_gap():
     assert gap_of(world, LEVEL_HOT) == 0.0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "change",
     [
@@ -133,6 +135,7 @@ def test_the_gap_ends_at_once(change):
     world.run_until(lambda w: w.shard_counts["e1"] < 10, within_s=30)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("settings", [{"high_mark": 0.6}, {}], ids=str)
 def test_a_nearly_full_executor_ends_the_gap_in_a_pool_that_has_room(settings):
     world = uneven_world(capacity=100.0, mode=BalancerMode.DRY_RUN, **settings)
@@ -193,6 +196,7 @@ def test_a_tolerated_imbalance_is_explained_and_raises_no_alert():
     assert [hold.reason for hold in current_holds(world)] == ["off"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("simulated_max", [0, 100], ids=["from totals", "simulated"])
 def test_a_tolerated_imbalance_asks_for_no_executor(monkeypatch, simulated_max):
     monkeypatch.setattr(capacity_advice, "SIMULATED_SHARDS_MAX", simulated_max)

@@ -56,6 +56,7 @@ def heat_e1(world):
     world.load_of = lambda key: 5.0 if key in hot else 1.0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("policy", [None, fast_balancing_policy()])
 def test_a_hot_executor_gives_nothing_to_full_ones_and_a_notice_says_why(policy):
     world = full_world(policy)

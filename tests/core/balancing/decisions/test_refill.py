@@ -98,6 +98,7 @@ def counts(world):
     return sorted(world.shard_counts.values())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_elections", [False, True])
 @pytest.mark.parametrize("deploy", [same_names, overlapping, crashes, drains])
 def test_a_dry_run_gives_each_executor_its_own_shards_back(deploy, has_elections):
@@ -109,6 +110,7 @@ def test_a_dry_run_gives_each_executor_its_own_shards_back(deploy, has_elections
     assert Cause.BALANCE not in {move.cause for move in world.started_handoffs()}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_elections", [False, True])
 @pytest.mark.parametrize(
     ("balancer", "deploy"),
@@ -157,6 +159,7 @@ def test_a_refill_moves_only_displaced_shards():
     assert set(world.shards_moved_since(began)) == displaced
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("balancer", [DRY_RUN, MARKS])
 @pytest.mark.parametrize("deploy", [same_names, new_names, surge])
 def test_a_scale_out_after_a_deploy_moves_nothing(balancer, deploy):

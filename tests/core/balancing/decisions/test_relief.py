@@ -79,6 +79,7 @@ def test_the_first_move_waits_as_long_as_its_pause_justifies(pause_s, wait_s):
     assert world.soft_state.balancer.shown_trigger == "overload"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("options", [{}, {"seen": 0.1}, {"shards": 90}], ids=str)
 def test_the_light_shards_leave_a_full_executor_and_do_not_return(options):
     world = Workers(**options).overload_e1()
@@ -89,6 +90,7 @@ def test_the_light_shards_leave_a_full_executor_and_do_not_return(options):
     assert world.owners[heavy] == "e1"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seen", [0.01, 0.6, None])
 def test_a_backlog_is_enough_for_a_relief_that_levelling_does_not_undo(seen):
     world = Workers(has_pool=True, seen=seen)
@@ -99,6 +101,7 @@ def test_a_backlog_is_enough_for_a_relief_that_levelling_does_not_undo(seen):
     assert "e1" not in world.new_owners_since(world.changed_at)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("later", "sheds"),
     [
@@ -164,6 +167,7 @@ def test_a_relief_keeps_the_proportions_of_shards_whose_jobs_are_rare(rise):
     assert loads.loads_of(keys) == pytest.approx([rise * usual * CAPACITY] * len(keys), rel=0.3)
 
 
+@pytest.mark.heavy
 def test_a_relief_does_not_overrate_the_light_shards_that_happened_to_have_a_job():
     world = Workers(shards=600).run_for(seconds=300)
     _, *keys = world.keys_owned_by("e1")
@@ -172,6 +176,7 @@ def test_a_relief_does_not_overrate_the_light_shards_that_happened_to_have_a_job
     assert "it takes e1 from 1 to 0.997 in weight" in world.moves[0].note
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("lag_s", "move_s", "speeds_up"), [(0.2, 2.0, True), (0.6, 0.1, False), (0.0, 3.5, False)]
 )
@@ -184,6 +189,7 @@ def test_a_relief_speeds_up_although_busy_executors_are_a_little_slow(lag_s, mov
     assert (pace.extra > 0) == speeds_up
 
 
+@pytest.mark.heavy
 def test_a_relief_keeps_its_pace_from_round_to_round_and_is_not_shown_as_skipped():
     world = Workers(shards=600).run_for(seconds=90).overload_e1(demand=0.8)
     world.run_until(lambda w: w.moves, within_s=6)
@@ -209,6 +215,7 @@ def test_two_full_executors_do_not_overload_the_same_target():
     assert world.is_relieved()
 
 
+@pytest.mark.heavy
 def test_the_explanation_of_a_light_move_shows_its_effect():
     world = Workers(shards=3000).run_for(seconds=60).overload_e1()
     world.run_until(lambda w: w.moves, within_s=6)
@@ -242,6 +249,7 @@ def test_executors_whose_burst_has_ended_take_half_of_the_difference_at_once():
     assert len(world.moves) == 4
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("shards", [6, 30, 90])
 def test_more_executors_are_never_advised_for_one_oversized_shard(shards):
     world = Workers(shards=shards)
@@ -291,6 +299,7 @@ def needed(world):
     return executors_needed(world.namespace, world.soft_state, world.fleet_totals())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("high_mark", "seen"), [(0.8, 1.0), (1.0, 1.0), (0.8, 0.1)])
 def test_a_fleet_that_stays_full_asks_for_more_executors_within_a_minute(high_mark, seen):
     world = Workers(high_mark=high_mark, seen=seen).run_for(seconds=120)

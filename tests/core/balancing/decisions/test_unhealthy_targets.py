@@ -43,6 +43,7 @@ def make_hot(world: World, name: str, load: float) -> None:
     world.load_of = lambda key: load if key in keys else 1.0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("marks", [{}, {"high_mark": 0.8}, MARKS])
 @pytest.mark.parametrize(
     ("size", "sick", "failing_s"), [(1, 1, 25), (2, 2, 25), (4, 4, 25), (2, 1, 12), (4, 3, 12)]
@@ -59,6 +60,7 @@ def test_a_level_pool_has_no_other_hold_during_a_fault_or_after_it(size, sick, f
     assert not world.started_handoffs(since)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("names", "marks"), [(ALL[:2], MARKS), (ALL[:3], {"high_mark": 0.8})])
 def test_no_executor_is_asked_for_while_a_flapping_one_has_the_room(names, marks):
     world = level_world(names, **marks)

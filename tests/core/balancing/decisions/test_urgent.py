@@ -125,6 +125,7 @@ def test_short_repeated_overloads_move_nothing():
     assert world.shards_moved_since(started_at) == []
 
 
+@pytest.mark.heavy
 def test_a_load_that_rises_falls_and_rises_again_causes_no_moves_on_the_second_rise():
     world, loads = world_after_load_shift(capacity=25.0)
     counts = []
@@ -202,6 +203,7 @@ def world_after_burst(capacity, **policy):
     return world, loads
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("capacity", "policy", "tolerance"),
     [(100.0, {}, 0.1), (80.0, {}, 0.05), (100.0, {"high_mark": 0.6, "low_mark": 0.5}, 0.05)],

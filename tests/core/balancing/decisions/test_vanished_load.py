@@ -26,6 +26,7 @@ def broken_fleet(size=4, *, for_s=600, age_s=120, **arguments):
     return world.play(for_s)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("size", [2, 4, 12])
 def test_nothing_moves_and_a_notice_names_the_executor(size):
     world = broken_fleet(size, age_s=400)
@@ -40,6 +41,7 @@ def test_nothing_moves_and_a_notice_names_the_executor(size):
         )
 
 
+@pytest.mark.heavy
 def test_an_executor_that_joins_broken_gets_only_its_share():
     world = Hosts()
     world.start("e5")
@@ -79,6 +81,7 @@ def fail_everywhere(world):
     world.play(60).scale(world.demand, 100)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "event", [elect, restart, exit_and_return, add_a_healthy_one, fail_everywhere]
 )
@@ -92,6 +95,7 @@ def test_it_does_not_grow_step_by_step(event):
         assert former > 0.6 * CAPACITY * world.demand_on("e1")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "leave",
     [lambda world: world.apply_command(cmd.drain("e1")), lambda world: world.crash("e1")],
@@ -128,6 +132,7 @@ def test_it_gets_its_share_of_keys_that_come_and_go_also_after_an_election(mode)
     assert world.vanished == {"e1"}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("backlog", [0, 10_000], ids=["singly", "in bundles"])
 def test_it_gets_neither_most_nor_the_heaviest_of_another_executors_shards(backlog):
     world = broken_fleet()
@@ -148,6 +153,7 @@ def test_it_takes_the_shards_that_fit_nowhere_else():
     assert len(choose_executors(world.soft_state, world.fleet_totals(), shards)) == 16
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("size", "use", "is_needed"), [(4, 0.6, False), (4, 0.88, True), (2, 0.6, True)]
 )
@@ -217,6 +223,7 @@ def test_pools_are_judged_apart():
     assert world.play(12).demand_on("e3") < 0.95  # the other pool's room is of no use
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("for_s", [10, 900])
 def test_a_repair_ends_the_state_and_moves_nothing(for_s):
     world = broken_fleet(for_s=for_s, age_s=600)

@@ -9,6 +9,8 @@ label for how a pass ended, such as "level".
 from dataclasses import replace
 from itertools import pairwise
 
+import pytest
+
 from coordinator.core.balancing.trackers.decisions import (
     DECISIONS_MAX,
     HISTORY_MAX,
@@ -64,6 +66,7 @@ def test_decisions_their_inputs_and_pending_effects_are_bounded() -> None:
     assert len(log.pending()) == DECISIONS_MAX
 
 
+@pytest.mark.heavy
 def test_a_dry_run_whose_proposal_changes_in_every_pass_keeps_a_whole_day() -> None:
     log = DecisionLog()
     day_s, interval_s = 86_400, 30

@@ -134,6 +134,7 @@ def poison(world, key="7"):
 # Successors.
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 @pytest.mark.parametrize("host", ["", "shared"])
 @pytest.mark.parametrize("has_lock", [True, False])
@@ -301,6 +302,7 @@ def test_a_new_leader_takes_no_working_neighbour_for_a_successor():
 # The end of a backoff.
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 def test_a_worker_that_stays_up_is_probed_and_filled(has_fixed_name):
     worker = Worker(fleet(), "e1", has_fixed_name).crash(2)
@@ -328,6 +330,7 @@ def test_an_operators_move_is_a_probe(has_fixed_name):
     assert excluded(world.run_for(15)) == set()
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 def test_nothing_is_remembered_long_after_the_last_crash(has_fixed_name):
     world = fleet(shards=4)
@@ -365,6 +368,7 @@ def test_the_remembered_names_are_bounded(monkeypatch):
 # Room.
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 @pytest.mark.parametrize(
     ("capacities", "is_backed_off"),
@@ -486,6 +490,7 @@ def test_a_backed_off_worker_gets_what_the_ceilings_leave_over():
     assert f"no room for them: {worker.name} on" in hold_messages(world)["crashes_in_service"]
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 @pytest.mark.parametrize("crashing", [2, 3])
 def test_up_to_half_of_a_pool_is_backed_off(has_fixed_name, crashing):
@@ -563,6 +568,7 @@ def test_a_poison_shard_is_parked_and_its_executors_are_excused(has_fixed_name, 
     assert not world.soft_state.exclusions.rows[Fault.CRASHES]
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 @pytest.mark.parametrize("size", [3, 4, 6])
 def test_deploys_that_kill_each_worker_in_turn_get_no_shard_parked(has_fixed_name, size):

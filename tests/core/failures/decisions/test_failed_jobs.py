@@ -149,6 +149,7 @@ def test_a_revoked_shard_that_is_balanced_onto_an_empty_executor_stays_there():
     assert len(world.revoke({"0"}).run_without_blame(200).moves) == 2
 
 
+@pytest.mark.heavy
 @KITS
 @pytest.mark.parametrize("lasts_s", [25, 45, 100])
 def test_an_outage_is_not_the_fault_of_the_executor_whose_jobs_were_due_first(old_kits, lasts_s):
@@ -173,6 +174,7 @@ def test_shards_that_move_as_a_fault_ends_do_not_count_against_their_executor():
     assert len(world.revoke(()).run_without_blame(30).moves) == 2
 
 
+@pytest.mark.heavy
 @KITS
 def test_a_job_that_fails_everywhere_pages_and_stops_nothing(old_kits):
     world = JobWorld(old_kits=old_kits, policy=fast_balancing_policy())
@@ -202,6 +204,7 @@ def test_an_only_shard_is_tried_once_on_each_standby():
     assert JobWorld(shards=1).revoke({"0"}).run_without_blame(200).moves == ["0", "0"]
 
 
+@pytest.mark.heavy
 def test_a_probe_ends_the_backoff_only_once_its_job_has_worked():
     world = JobWorld(policy=fast_balancing_policy(), period_s=40).break_executors("e1")
     world.run_until(lambda w: not w.shard_counts["e1"], within_s=70)
@@ -211,6 +214,7 @@ def test_a_probe_ends_the_backoff_only_once_its_job_has_worked():
     world.revoke(()).run_until(lambda w: w.shard_counts["e1"] >= 3, within_s=300)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("restarted", ["e1", "e3"])
 @pytest.mark.parametrize("is_probe", [False, True])
 def test_a_late_cure_does_not_count_against_a_process_that_started_since(is_probe, restarted):

@@ -250,6 +250,7 @@ def test_a_sick_pool_does_not_keep_the_others_from_filling_a_new_executor():
     assert not ever_cordoned(world)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("failing_s", "passing_s"), [(4, 4), (12, 4), (4, 12), (12, 40)])
 def test_a_flapping_check_attracts_no_shards_until_it_keeps_passing(failing_s, passing_s):
     world = checked_world(policy=fast_balancing_policy(), shards_each=6)
@@ -268,6 +269,7 @@ def test_a_new_executor_is_filled_although_one_call_fails_now_and_then():
     assert len(world.keys_owned_by("b0")) == 2
 
 
+@pytest.mark.heavy
 def test_an_executor_that_has_stopped_flapping_is_filled_like_a_new_one():
     world = checked_world(policy=Policy(), shards_each=20)
     world.add_executor("c0")

@@ -59,6 +59,7 @@ def test_a_new_version_of_a_key_ends_its_count():
     assert first not in regressions(world)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("age_s", "is_early"), [(0, True), (PROBATION_S, False)])
 def test_a_crash_is_early_unless_this_leader_knows_better(age_s, is_early):
     world = TaskWorld(shards=2).run_for(age_s)

@@ -70,6 +70,7 @@ def test_a_task_that_fails_on_one_executor_moves_to_another(shards, wait_s):
     assert world.counts == {Health.RUNNING: shards}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("broken", "attempt_s"), [({"0", "1"}, 0.0), ({"0"}, 70.0)])
 def test_a_task_that_fails_everywhere_is_parked_with_its_error_and_retried(broken, attempt_s):
     world = TaskWorld(attempt_s=attempt_s, policy=fast_balancing_policy())
@@ -115,6 +116,7 @@ def test_a_lone_executor_retries_a_failing_shard_after_a_delay_and_then_parks_it
     world.run_until(lambda w: w.is_parked("0"), within_s=120)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("executors", "shards", "spread_s", "attempt_s"),
     [(1, 2, 25, 0), (2, 2, 25, 20), (2, 4, 8, 0), (3, 12, 0, 0), (3, 12, 25, 20), (8, 40, 8, 0)],
@@ -163,6 +165,7 @@ def test_an_election_during_a_recovery_does_not_blame_the_last_shard():
     world.run_until(lambda w: w.shards_moved_since(since), within_s=100)
 
 
+@pytest.mark.heavy
 def test_a_database_that_fails_a_third_of_the_tasks_parks_them_until_one_works_again():
     world = TaskWorld(shards=30)
     broken = {key for name in world.executors for key in world.keys_owned_by(name)[:3]}
@@ -312,6 +315,7 @@ def test_a_parked_shard_stays_blamed_through_an_election_and_a_retry_until_it_is
     assert not world.soft_state.failures.is_blamed(world.namespace.shards["0"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("attempt_s", "did_work"), [(0.0, None), (40.0, None), (40.0, False)])
 def test_a_broken_host_gets_only_probes_until_it_is_repaired(attempt_s, did_work):
     world = TaskWorld(attempt_s=attempt_s, policy=fast_balancing_policy())
@@ -475,6 +479,7 @@ def test_errors_are_short_single_lines_and_their_number_is_limited(monkeypatch):
     assert [key for key in "abc" if errors.get(key)] == ["b", "c"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("load", [None, 1.0])
 @pytest.mark.parametrize(("executors", "shards"), [(2, 2), (2, 4), (3, 9)])
 def test_the_trials_of_a_broken_task_displace_no_healthy_one(executors, shards, load):

@@ -157,6 +157,7 @@ ACTIONS = {
 """What can happen to a shard of e1, which can move only to e2."""
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("start", "change", "why"),
     [

@@ -253,6 +253,7 @@ def apply_harmless_event(world: World, rng: random.Random) -> None:
             world.state.apply(cmd.move_shard(key, target=executor.name))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("first_seed", range(4))
 def test_handoffs_restarts_losses_and_elections_raise_no_false_alarm(first_seed: int) -> None:
     for seed in range(first_seed, 24, 4):

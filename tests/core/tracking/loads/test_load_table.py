@@ -134,6 +134,7 @@ def test_single_shards_share_bounded_blocks() -> None:
     assert table.slots == 1
 
 
+@pytest.mark.heavy
 def test_the_garbage_collector_does_not_track_keys_of_full_or_compacted_blocks() -> None:
     table = LoadTable()
     block = table.put_block(

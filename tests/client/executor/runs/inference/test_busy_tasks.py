@@ -137,6 +137,7 @@ SHAPES = [
 ]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("kind", "job_s"), [("owner", 20), ("task", 1)])
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_a_drain_moves_a_busy_task_after_its_current_jobs(shape, kind, job_s, caplog):
@@ -154,6 +155,7 @@ async def test_a_drain_moves_a_busy_task_after_its_current_jobs(shape, kind, job
     assert not [record for record in caplog.records if record.levelname == "ERROR"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("shape", "job_s"), [("work", 20), ("group", 20), ("task_per_job", 20)])
 async def test_a_new_executor_gets_a_share_of_a_backlog(shape, job_s):
     backlog = Backlog(job_s)
@@ -168,6 +170,7 @@ async def test_a_new_executor_gets_a_share_of_a_backlog(shape, job_s):
     assert backlog.begun == backlog.done
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("shape", SHAPES)
 async def test_an_exit_cuts_no_job_of_a_busy_task(shape):
     backlog = Backlog(6)
@@ -237,6 +240,7 @@ async def test_a_shard_that_waits_to_move_leaves_the_free_slots_to_its_neighbour
         assert (running, list(a.running())) == ({"0": 0, "1": 4}, ["1"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("long_job_at", [0, 8])
 async def test_one_very_long_job_leaves_no_worker_idle_for_balance(long_job_at):
     backlog = Backlog(0.4)
@@ -287,6 +291,7 @@ async def test_the_threads_of_a_plain_task_stop_although_their_jobs_overlap():
     assert jobs == [True]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("target", [(WorkWait, "review"), (Reconciler, "_converge")])
 async def test_a_stop_does_not_revisit_the_other_queued_stops(target, monkeypatch):
     method, calls = getattr(*target), []

@@ -74,6 +74,7 @@ async def ask_in_a_callback(_shard, child, _queue):
     child.add_done_callback(lambda task: task.exception())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("parent", "kind", "child_jobs", "expected"),
     [

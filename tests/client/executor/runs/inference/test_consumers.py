@@ -75,6 +75,7 @@ async def test_a_consumer_stops_after_its_open_blocks_without_loss(shape, limit,
     assert not errors(caplog)
 
 
+@pytest.mark.heavy
 @each_event
 @pytest.mark.parametrize(("shape", "limit", "more"), BOUNDED)
 async def test_the_first_refused_task_ends_any_other_loop(shape, limit, more, event, caplog):
@@ -87,6 +88,7 @@ async def test_the_first_refused_task_ends_any_other_loop(shape, limit, more, ev
     assert event == "move" or duration_s <= FINISH_S + LONGEST_S
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["owner", "sharer"])
 @pytest.mark.parametrize("shape", LAYOUTS)
 async def test_owns_tasks_does_not_change_how_a_loop_ends(shape, kind, caplog):
@@ -257,6 +259,7 @@ async def test_a_loop_that_may_have_a_message_at_its_semaphore_is_named(caplog):
     assert consumer.lost == caplog.text.count("loop_stopped_at_semaphore") == 1
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("after_s", [0.5, 9])
 @pytest.mark.parametrize("event", ["move", "drain"])
 @pytest.mark.parametrize(
@@ -356,6 +359,7 @@ THREAD_CALLS = {
 }
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("limit", ["semaphore", "anyio_semaphore"])
 @pytest.mark.parametrize("how", THREAD_CALLS)
 async def test_blocks_in_a_thread_pool_end_their_loop_too(how, limit, caplog):
