@@ -2,6 +2,7 @@
 
 import asyncio
 
+import pytest
 from fastapi import FastAPI, Request
 
 from shard_coordinator.asgi import ShardMiddleware
@@ -15,6 +16,7 @@ def names_as_values():
     return Stored(lambda _shard, key: [key], lambda *_: None)
 
 
+@pytest.mark.heavy
 async def test_nested_middlewares_each_route_by_their_own_key(workers: WebWorkers):
     await workers.operator.create_namespace("inner")
     for namespace in (NAMESPACE, "inner"):

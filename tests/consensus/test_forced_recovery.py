@@ -35,6 +35,7 @@ def force_new_cluster_on_n1(cluster, folder):
     )
 
 
+@pytest.mark.heavy
 async def test_the_survivor_keeps_its_state_and_rejects_old_members(tmp_path):
     cluster = Cluster(size=3)
     folders = {name: tmp_path / name for name in cluster.addresses}

@@ -12,6 +12,7 @@ from coordinator.core.placement.pools_and_ceilings import RESET_INTERVAL_S
 from shard_coordinator.testing import LocalCluster
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("has_election", "wait_s"), [(False, 20), (True, RESET_INTERVAL_S + 20)])
 async def test_an_outgrown_shard_runs_after_a_redeploy(has_election, wait_s):
     def executor_reporting(name, *, memory):

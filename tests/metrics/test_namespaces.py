@@ -5,6 +5,8 @@ Only the oldest namespaces and executors are *listed*, that is, get series of th
 
 from dataclasses import replace
 
+import pytest
+
 from coordinator.core import commands
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind
@@ -34,6 +36,7 @@ def create_namespaces(state: ClusterState, *names: str) -> None:
         )
 
 
+@pytest.mark.heavy
 def test_new_namespaces_do_not_displace_listed_ones() -> None:
     state = state_without_namespaces()
     first = [f"n{number:03}" for number in range(NAMESPACES_MAX)]

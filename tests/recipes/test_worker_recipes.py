@@ -68,6 +68,7 @@ async def test_log_lines_and_traces_name_their_tenant(kind, monkeypatch, capsys)
     assert queries == {("a", "a"), ("b", "b")}
 
 
+@pytest.mark.heavy
 async def test_the_tasks_of_several_workers_connect_in_turn():
     workers = [run_block("wait_to_connect")["wait_to_connect"] for _ in range(3)]
     with redis_server() as port:

@@ -40,6 +40,7 @@ def test_read_without_quorum_confirmation_is_detected(monkeypatch):
     assert "read(None)" in violation  # the offending operation is a read
 
 
+@pytest.mark.heavy
 def test_forgotten_idempotency_key_is_detected(monkeypatch):
     # A retried write is now applied a second time.
     monkeypatch.setattr(ClusterState, "_stored_outcome", lambda _state, _once: None)

@@ -14,6 +14,7 @@ import itertools
 import random
 
 import msgspec
+import pytest
 
 from coordinator.consensus import ConsensusNode
 from coordinator.core.commands import Applied, Bootstrap
@@ -101,6 +102,7 @@ async def write_forever(leader, writes):
         await asyncio.sleep(0.002)
 
 
+@pytest.mark.heavy
 async def test_a_large_snapshot_is_transferred_in_slices_while_entries_commit():
     cluster = LargeCluster(compaction_min_entries=60)
     try:

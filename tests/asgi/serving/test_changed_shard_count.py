@@ -8,6 +8,7 @@ from tests.client.cluster import NAMESPACE
 from tests.waiting import until
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_store", [False, True])
 async def test_old_shards_end_and_get_no_generator(workers, tmp_path, has_store):
     async def state(shard):

@@ -132,6 +132,7 @@ async def has_expected_loads(operator: Operator) -> bool:
     return not balance.unmeasured and even and len(balance.executors) == HOSTS
 
 
+@pytest.mark.heavy
 @pytest.mark.asyncio(loop_scope="session")
 async def test_the_transcripts_are_what_the_commands_print(cluster, operator):
     (planning, *inspections), actions = (BLOCK.findall(page.read_text()) for page in PAGES)

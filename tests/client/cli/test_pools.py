@@ -46,6 +46,7 @@ async def test_a_shard_waits_for_an_executor_of_its_pool_and_every_view_gives_th
             await until(lambda: member.owned("eu/1"))
 
 
+@pytest.mark.heavy
 async def test_an_executors_view_shows_its_pool_its_rounded_memory_use_and_its_ceiling(
     shardctl, new_executor, operator, namespace
 ):

@@ -45,6 +45,7 @@ def run_user_tests(folder, files, *options):
     return result.stdout
 
 
+@pytest.mark.heavy
 def test_user_tests_pass_without_any_other_plugin(tmp_path):
     assert "6 passed" in run_user_tests(tmp_path, [PLAIN])
 
@@ -55,6 +56,7 @@ def test_the_same_tests_run_beside_pytest_asyncio_in_strict_mode(tmp_path):
     assert "6 passed" in run_user_tests(tmp_path, [PLAIN], *options)
 
 
+@pytest.mark.heavy
 def test_the_same_tests_run_beside_pytest_asyncio_and_services_can_be_async_fixtures(tmp_path):
     options = (*BESIDE_ASYNCIO, "-o", "asyncio_mode=auto")
     assert "9 passed" in run_user_tests(tmp_path, [PLAIN, WITH_FIXTURES], *options)

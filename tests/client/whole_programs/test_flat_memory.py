@@ -115,6 +115,7 @@ async def use_new_executor_name(cluster, process, number):
     cluster.heal(name)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("use", [use_new_key, use_new_executor_name])
 async def test_memory_stays_flat(use, monkeypatch):
     for name, limit in SMALL_HISTORY_LIMITS.items():

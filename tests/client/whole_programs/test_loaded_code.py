@@ -31,6 +31,7 @@ print(*sys.modules)
 """
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("first_statement", "expected"),
     [

@@ -68,6 +68,7 @@ async def inject_faults(rng, cluster):
         await asyncio.sleep(rng.uniform(0.0, 0.2))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("seed", [1, 2])
 async def test_two_executors_never_act_on_a_shard_at_once(seed):
     rng = random.Random(seed)

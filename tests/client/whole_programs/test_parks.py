@@ -43,6 +43,7 @@ async def test_a_key_that_has_ended_is_parked_on_request(cluster):
             await router.lookup("site")
 
 
+@pytest.mark.heavy
 async def test_a_park_expires_through_an_election_and_its_key_then_times_out(cluster):
     operator = cluster.operator()
     view = await operator.drain_shard("test", "site", reason="", expires_in_s=600, create=True)

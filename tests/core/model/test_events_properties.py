@@ -4,6 +4,8 @@ Events are the entries of a namespace's event log, which operators read. `random
 the history of a seed. In a *warm-up*, a handoff's target prepares the shard before its owner stops.
 """
 
+import pytest
+
 from coordinator.core import commands
 from coordinator.core.model.events import EventKind
 from coordinator.core.state.namespace import NamespaceState
@@ -77,6 +79,7 @@ def acknowledges_warm_up(command: commands.Command) -> bool:
     return isinstance(command, commands.Acknowledge) and bool(command.prepared)
 
 
+@pytest.mark.heavy
 def test_every_new_owner_appears_in_an_event() -> None:
     for seed in range(HISTORY_COUNT):
         state = history_start_state()

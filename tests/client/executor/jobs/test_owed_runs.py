@@ -179,6 +179,7 @@ def play(kind, seed, minutes=15):
     return asyncio.run(main())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", KINDS)
 @pytest.mark.parametrize(
     "seed", [0, *(pytest.param(n, marks=pytest.mark.long) for n in range(1, 8))]
@@ -188,6 +189,7 @@ def test_every_owed_run_happens_and_no_other(kind, seed):
     assert events >= {"edit", "done", "failed", "request", "move", "election"}
 
 
+@pytest.mark.heavy
 def test_a_seed_replays_exactly():
     first, second = (play("task", 1, minutes=4) for _ in range(2))
     assert first == second

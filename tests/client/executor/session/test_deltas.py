@@ -37,6 +37,7 @@ def kind_of(poll_response):
     return "delta" if "removed" in poll_response else "full set"
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kinds", [["delta"], ["full set"], ["delta", "full set"]], ids=", ".join)
 async def test_shards_move_away_and_back(kinds):
     callbacks = {"on_start": noop, "on_stop": noop}

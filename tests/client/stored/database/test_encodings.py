@@ -121,6 +121,7 @@ class SqliteBefore332(sqlite3.Connection):
         self.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, 999)
 
 
+@pytest.mark.heavy
 @run_on_databases("sqlite")
 @pytest.mark.parametrize("count", [111, 200, 600])
 async def test_a_batch_may_exceed_the_arguments_that_sqlite_takes(url, count, monkeypatch, caplog):

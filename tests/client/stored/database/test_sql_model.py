@@ -101,6 +101,7 @@ class Database:
             WRITE(self.table, *self.delayed.pop())
 
 
+@pytest.mark.heavy
 @run_on_databases("sqlite", "postgresql", "mariadb")
 @pytest.mark.parametrize("seed", range(int(os.environ.get("SEEDS", "2"))))
 async def test_random_uses_lose_nothing(db, url, seed, monkeypatch):
