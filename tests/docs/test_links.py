@@ -45,7 +45,6 @@ def broken_links(page):
             yield link
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("page", PAGES, ids=relative_to_root)
 def test_links_resolve(page):
     assert list(broken_links(page)) == []

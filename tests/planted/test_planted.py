@@ -28,7 +28,6 @@ def marks_of(holder):
     return {mark.name for mark in (marks if isinstance(marks, list) else [marks])}
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("name", BUGS)
 def test_a_bug_applies_to_one_place_and_names_a_test_that_ci_runs(name):
     bug = BUGS[name]

@@ -15,7 +15,6 @@ SCRIPTS = sorted(Path(__file__).parent.glob("*.txt"))
 IS_REWRITE = bool(os.environ.get("REWRITE"))
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("path", SCRIPTS, ids=lambda path: path.stem)
 def test_script_produces_its_recorded_trace(path: Path) -> None:
     script = Script()  # keeps the state from one command to the next
