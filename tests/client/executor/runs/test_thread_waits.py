@@ -143,12 +143,15 @@ def _anyio_before_4_17(monkeypatch):
 @pytest.mark.parametrize("kind", ["task", "generator"])
 @pytest.mark.parametrize("form", ["awaited", "shielded", "abandon_on_cancel", "cancellable"])
 async def test_the_next_owner_waits_for_anyios_thread_unless_it_is_abandoned(form, kind, may_end):
-    is_awaited = form in ("awaited", "shielded")
+    is_awaited, has_begun = form in ("awaited", "shielded"), threading.Event()
 
     async def run(_shard, log):
         def work():
+            has_begun.set()
             log.append(may_end.wait(60))
 
+        # The clock does not wait for anyio's thread, and a stop cancels a call that has not begun.
+        asyncio.get_running_loop().call_later(0.1, has_begun.wait, 60)
         call = to_thread.run_sync(work, **({} if is_awaited else {form: True}))
         try:
             await (asyncio.shield(call) if form == "shielded" else call)
