@@ -4,7 +4,9 @@ A queued start has no task or handle yet. Creating those for tens of thousands o
 would block the event loop for longer than the lease.
 
 Callers may ask for new keys faster than those can start. If they always went first, a shard that
-has moved here would never start, and its drain would never succeed. So the others get some turns.
+has moved here would never start, and its drain would never succeed. So the others get every fourth
+turn, but only while they hold less than a quarter of the slots. Otherwise their starts, if slow,
+would fill all slots, and only three callers would be served for each of them that ends.
 """
 
 import contextvars
@@ -13,6 +15,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 _OVERTAKES_MAX: Final = 3  # promoted starts in a row, while others wait
+_SHARE_OF_OTHERS: Final = 0.25  # of the slots
 
 
 class QueuedStart(NamedTuple):
@@ -29,6 +32,7 @@ class StartQueue:
     def __init__(self, slots: int) -> None:
         self._slots = slots
         self._with_slot: Final[set[str]] = set()
+        self._others_with_slot: Final[set[str]] = set()
         self._promoted: Final[OrderedDict[str, QueuedStart]] = OrderedDict()
         self._others: Final[OrderedDict[str, QueuedStart]] = OrderedDict()
         self._overtakes = 0
@@ -46,16 +50,24 @@ class StartQueue:
     def take_due(self) -> Iterator[QueuedStart]:
         """Yield a start for each free slot, which it holds until `free`."""
         while len(self._with_slot) < self._slots and (self._promoted or self._others):
-            is_overtaking = self._promoted and self._others and self._overtakes < _OVERTAKES_MAX
-            self._overtakes = self._overtakes + 1 if is_overtaking else 0
-            queue = self._promoted if is_overtaking else self._others or self._promoted
-            key, start = queue.popitem(last=False)
+            if self._promoted and not self._is_turn_of_others():
+                key, start = self._promoted.popitem(last=False)
+                self._overtakes = self._overtakes + 1 if self._others else 0
+            else:
+                key, start = self._others.popitem(last=False)
+                self._overtakes = 0
+                self._others_with_slot.add(key)
             self._with_slot.add(key)
             yield start
+
+    def _is_turn_of_others(self) -> bool:
+        has_share = len(self._others_with_slot) >= self._slots * _SHARE_OF_OTHERS
+        return bool(self._others) and self._overtakes >= _OVERTAKES_MAX and not has_share
 
     def free(self, key: str) -> None:
         """Free the shard's slot, if it has one."""
         self._with_slot.discard(key)
+        self._others_with_slot.discard(key)
 
     def close(self) -> None:
         """Give no more turns."""

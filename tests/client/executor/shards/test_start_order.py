@@ -32,6 +32,25 @@ async def test_a_requested_shard_does_not_wait_behind_hundreds_of_slow_starts(
         assert len(executor.running()) < 200
 
 
+async def test_a_burst_of_quick_starts_for_callers_does_not_wait_for_further_slow_starts():
+    async def load(shard):
+        await asyncio.sleep(5 if shard.key.startswith("slow") else 0.01)
+
+    async with (
+        LocalCluster() as cluster,
+        cluster.executor("a", on_start=load, on_stop=AsyncMock()) as executor,
+        cluster.router() as router,
+        cluster.operator() as operator,
+    ):
+        switchboard = Switchboard(executor, router)
+        await operator.declare_shards("test", [f"slow-{number}" for number in range(60)])
+        await cluster.until(executor.running)
+        began_at = cluster.now()
+        calls = (switchboard.call(f"new-{one}", AsyncMock(), pytest.fail) for one in range(100))
+        await asyncio.gather(*calls)
+        assert cluster.now() - began_at < 7  # only for the slow starts that were under way
+
+
 async def test_endless_requests_for_new_keys_do_not_keep_another_shard_from_starting():
     started = []
 
