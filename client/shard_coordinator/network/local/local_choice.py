@@ -105,8 +105,10 @@ def _default_folder(records: list[Record]) -> Path:
     # Existing folders have these names, so they cannot change. Machines can share a home folder.
     names = [digest(f"{one} {os.geteuid()}") for one in (machine_id, socket.gethostname()) if one]
     existing = [one for place in places for one in _folders(place, names, is_any=not machine_id)]
+    # A node with another /tmp leaves no record here, so it may be serving any namespace.
+    unrecorded = [one for one in existing if one not in used and local_folder.is_listening(one)]
     new = Path(f"{places[0]}{names[0] if names else digest(f' {os.geteuid()}')}")
-    return next(filter(_is_usable, [*existing, *used]), new)
+    return next(filter(_is_usable, [*unrecorded, *existing, *used]), new)
 
 
 def _places() -> list[Path]:
