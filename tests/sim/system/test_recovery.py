@@ -9,8 +9,11 @@ Without `has_disks`, a node that restarts is empty. `faults_s` is the length of 
 faults. A *journal* is a node's Raft state on disk.
 """
 
+import math
+
 import pytest
 
+from coordinator.api.handlers import heartbeat_response
 from coordinator.consensus.base.codec import PickleReplacement
 from coordinator.core.model.events import EventKind
 from tests.sim.system import lines
@@ -58,7 +61,9 @@ def test_old_journals_cause_one_recovery(lost_change, down_leases):
 
 
 @pytest.mark.usefixtures("_oldest_format")
-def test_a_restart_from_current_journals_changes_nothing():
+def test_a_restart_from_current_journals_changes_nothing(monkeypatch):
+    # A move's clean stop would put a newer format in force before the restart.
+    monkeypatch.setattr(heartbeat_response, "CLEAN_STOPS_FORMAT", math.inf)
     scenario = run_without_violation([lines.crash_all_nodes(at_s=FAULT_S)], has_disks=True)
     assert count_recoveries(scenario) == 0
     # The restart wrote no entry in a newer log format, which would prevent a downgrade.
