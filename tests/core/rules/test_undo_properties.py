@@ -67,11 +67,14 @@ def actions_that_an_undo_restores(namespace: NamespaceState, command: commands.C
     """The current actions, except for a retirement that the command is about to cancel.
 
     An action on a shard cancels a retirement that its owner requested, and undo does not resume it.
+    A shard that a park has created stays after the undo, as it does after an unpark.
     """
     actions = active_actions(namespace)
     shard = namespace.shards.get(getattr(command, "key", ""))
     if shard is not None and shard.is_ending:  # its owner requested the retirement
         actions["shard", shard.key] = actions["shard", shard.key]._replace(fate=None)
+    elif shard is None and isinstance(command, commands.ParkShard) and command.creates:
+        actions["shard", command.key] = ShardFacts(None, None, "", (None, "", None))
     return actions
 
 
