@@ -34,6 +34,7 @@ _CONSTANT_FAMILIES: Final = {
     "pydantic": "AnyUrl",
     "pydantic_core": "Url MultiHostUrl",
     "re": "Pattern Match",
+    "sqlalchemy": "URL",
     "typing_extensions": "Sentinel",
     "yarl": "URL",
 }
@@ -54,7 +55,7 @@ _NO_DATA: Final = {
     "asyncio.subprocess": "Process",
     "concurrent.futures": "Future Executor",
     "contextvars": "ContextVar",
-    "queue": "Queue SimpleQueue",
+    "queue": "SimpleQueue",
     "threading": "Lock Event Condition Semaphore Barrier Thread local",
     # What these have sent cannot be taken back.
     "aiohttp": "ClientSession",

@@ -33,6 +33,7 @@ import msgspec
 import pydantic
 import pydantic_core
 import pytest
+import sqlalchemy
 
 from shard_coordinator.stored.transactions import shared_types
 from shard_coordinator.stored.transactions.drafts import Draft
@@ -108,10 +109,10 @@ CONSTANTS = [
     *(ipaddress.ip_address("::1"), ipaddress.ip_network("10.0.0.0/8"), State.OPEN),
     *(pydantic.HttpUrl("http://a"), pydantic_core.Url("http://a"), UserId("a"), Folder("a")),
     *(Frozen(1, (Frozen(),)), FrozenStruct(dt.date.min), FrozenModel(a="a"), (1, frozenset("a"))),
-    *(memoryview(b"a"), FrozenBits("b", [1])),
+    *(memoryview(b"a"), FrozenBits("b", [1]), sqlalchemy.make_url("sqlite:///a?b=c")),
 ]
 NO_DATA = [
-    *(threading.Lock(), threading.RLock(), asyncio.Event(), asyncio.Queue(), queue.Queue()),
+    *(threading.Lock(), threading.RLock(), asyncio.Event(), asyncio.Queue(), queue.SimpleQueue()),
     *(logging.getLogger(), contextvars.ContextVar("a"), len, accept, Bare, typing.Literal[1]),
     *(int | None, list[int], Mailer().send, functools.partial(accept, []), weakref.ref(Bare)),
     functools.cache(accept),
@@ -147,6 +148,19 @@ def test_private_attributes_are_copied_but_a_client_is_shared():
     assert draft.value.secret.get_secret_value() == "a"
     draft.apply(shared, accept)
     assert shared._index == {"a": 1}
+
+
+@pytest.mark.parametrize("kind", [queue.Queue, queue.LifoQueue, queue.PriorityQueue])
+@pytest.mark.parametrize("is_applied", [False, True])
+def test_an_item_stays_in_a_queue_only_after_a_commit(kind, is_applied):
+    shared = [kind()]
+    draft = Draft(shared)
+    draft.value[0].put("mail")
+    assert shared[0].empty()
+    if is_applied:
+        draft.apply(shared, accept)
+    draft.discard()
+    assert shared[0].qsize() == is_applied
 
 
 def test_a_record_with_an_upper_case_name_and_a_number_is_no_sentinel(monkeypatch):
