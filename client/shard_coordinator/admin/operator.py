@@ -36,7 +36,6 @@ from shard_coordinator.network.connection import (
     Access,
     Connection,
     decoded_answer,
-    reject_unknown_options,
 )
 from shard_coordinator.network.consistency import linearizable_reads
 from shard_coordinator.network.retry import full_jitter_s, poll_wait_s
@@ -68,7 +67,6 @@ class Operator:
         sleep: Callable[[float], Awaitable[object]] = asyncio.sleep,
         **access: Unpack[Access],
     ) -> None:
-        reject_unknown_options(access, Operator)
         self.connection: Final = Connection(
             endpoints, transport=transport, rng=rng, monotonic=monotonic, sleep=sleep, **access
         )

@@ -3,9 +3,11 @@
 Arguments that only one part uses, such as `move_cost_s`, are checked by that part.
 """
 
+import difflib
+import inspect
 import math
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec import UNSET, UnsetType
@@ -16,6 +18,7 @@ from shard_coordinator.executor.health.server import parse_address
 from shard_coordinator.executor.loads.memory_limit import parse_memory_limit
 from shard_coordinator.executor.session.profile import unique_name
 from shard_coordinator.executor.shutdown import validate_back_within
+from shard_coordinator.network.connection import Access, Connection
 from shard_coordinator.ownership.lease import LeaseState
 
 # Default time limit for joining. It covers an election or a node's startup, and still reports a
@@ -85,3 +88,13 @@ def validate_min_idle(min_idle_s: float | None) -> float | None:
     if min_idle_s is not None and not (is_number and min_idle_s >= 0):
         raise ValueError(f"min_idle_s must be a number of seconds, at least 0, got {min_idle_s!r}")
     return min_idle_s
+
+
+def reject_unknown_options(access: Iterable[str], executor_class: type) -> None:
+    """Python's own error would name `Connection`, which gets the remaining arguments."""
+    for option in access:
+        if option not in inspect.signature(Connection).parameters:
+            known = [*inspect.signature(executor_class).parameters, *Access.__annotations__]
+            similar = difflib.get_close_matches(option, known, n=1)
+            advice = f"; did you mean `{similar[0]}`?" if similar else ""
+            raise TypeError(f"Executor has no option `{option}`{advice}")

@@ -7,14 +7,12 @@ retried if a proxy rejects it, because a proxy may allow only some routes or bod
 """
 
 import asyncio
-import difflib
-import inspect
 import math
 import os
 import random
 import ssl
 import uuid
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -571,13 +569,3 @@ def _may_have_happened(failure: errors.ShardCoordinatorError) -> bool:
             return not proxies.was_not_forwarded(failure)  # a proxy may have lost the response
         case _:
             return False
-
-
-def reject_unknown_options(access: Iterable[str], client_class: type) -> None:
-    """Python's own error would name `Connection`, which gets the remaining arguments."""
-    for option in access:
-        if option not in inspect.signature(Connection).parameters:
-            known = [*inspect.signature(client_class).parameters, *Access.__annotations__]
-            similar = difflib.get_close_matches(option, known, n=1)
-            advice = f"; did you mean `{similar[0]}`?" if similar else ""
-            raise TypeError(f"{client_class.__name__} has no option `{option}`{advice}")

@@ -19,13 +19,7 @@ from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import is_cancelling, shielded
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.network import calls, proxies
-from shard_coordinator.network.connection import (
-    NOT_MODIFIED,
-    Access,
-    Connection,
-    decoded_answer,
-    reject_unknown_options,
-)
+from shard_coordinator.network.connection import NOT_MODIFIED, Access, Connection, decoded_answer
 from shard_coordinator.network.retry import (
     CAP_S,
     DEFAULT_LEASE_S,
@@ -106,7 +100,6 @@ class Router:
         clock: Callable[[], float] = lease_now_s,
         **access: Unpack[Access],
     ) -> None:
-        reject_unknown_options(access, Router)
         self._namespace: Final = namespace
         self._clock: Final = clock
         self._rng: Final = rng or new_rng()

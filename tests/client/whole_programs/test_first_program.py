@@ -12,7 +12,7 @@ import msgspec
 import pytest
 
 from coordinator.api.schemas.data_plane import ExecutorName
-from shard_coordinator import Executor, Operator, Router, blocking, errors
+from shard_coordinator import Executor, Operator, blocking, errors
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator.executor.key_lists import idle_hint
 from shard_coordinator.executor.key_lists.source import RowReader
@@ -187,10 +187,6 @@ async def test_a_local_node_that_starts_slowly_causes_no_warning(caplog, monkeyp
 def test_a_misspelt_option_is_named_with_the_right_one():
     with pytest.raises(TypeError, match="no option `key`; did you mean `keys`"):
         Executor(namespace="jobs", key=["acme"])
-    with pytest.raises(TypeError, match="Router has no option `tablefile`; did you mean `table_f"):
-        Router(namespace="jobs", tablefile="table.json")
-    with pytest.raises(TypeError, match="Operator has no option `namespace`"):
-        Operator(namespace="jobs")
 
 
 async def test_a_key_function_without_a_result_is_told_to_return_one():
