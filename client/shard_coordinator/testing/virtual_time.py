@@ -114,8 +114,7 @@ class VirtualTime:
                 if self._now_s > self._ends_at:
                     self._ends_at = float("inf")  # raise only once, so that cleanup can run
                     raise TimeLimitReached(
-                        "virtual time limit reached: the test is stuck, or needs a higher"
-                        " `time_limit_s` in its `LocalCluster` or its `shard_cluster` mark"
+                        "virtual time limit reached: the test is stuck, or needs a higher limit"
                     )
         if events:
             self._changed_at = time.monotonic()

@@ -339,7 +339,7 @@ def test_a_test_that_waits_forever_fails_at_the_time_limit():
         ):
             await asyncio.Event().wait()
 
-    with pytest.raises(TimeLimitReached, match="`time_limit_s`"):
+    with pytest.raises(TimeLimitReached):
         asyncio.run(main())
 
 
