@@ -5,8 +5,9 @@ would block the event loop for longer than the lease.
 
 Callers may ask for new keys faster than those can start. If they always went first, a shard that
 has moved here would never start, and its drain would never succeed. So the others get every fourth
-turn, but only while they hold less than a quarter of the slots. Otherwise their starts, if slow,
-would fill all slots, and only three callers would be served for each of them that ends.
+turn, but only in a quarter of the slots. Otherwise their starts, if slow, would fill all slots, and
+only three callers would be served for each of them that ends. With fewer than four slots, callers
+therefore always go first.
 """
 
 import contextvars
@@ -14,8 +15,7 @@ from collections import OrderedDict
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-_OVERTAKES_MAX: Final = 3  # promoted starts in a row, while others wait
-_SHARE_OF_OTHERS: Final = 0.25  # of the slots
+_SHARES: Final = 4  # of the turns and of the slots; starts without a caller get one
 
 
 class QueuedStart(NamedTuple):
@@ -61,8 +61,8 @@ class StartQueue:
             yield start
 
     def _is_turn_of_others(self) -> bool:
-        has_share = len(self._others_with_slot) >= self._slots * _SHARE_OF_OTHERS
-        return bool(self._others) and self._overtakes >= _OVERTAKES_MAX and not has_share
+        has_room = len(self._others_with_slot) < self._slots // _SHARES
+        return bool(self._others) and has_room and self._overtakes >= _SHARES - 1
 
     def free(self, key: str) -> None:
         """Free the shard's slot, if it has one."""

@@ -32,13 +32,15 @@ async def test_a_requested_shard_does_not_wait_behind_hundreds_of_slow_starts(
         assert len(executor.running()) < 200
 
 
-async def test_a_burst_of_quick_starts_for_callers_does_not_wait_for_further_slow_starts():
+@pytest.mark.parametrize("slots", [1, 16])
+async def test_a_burst_of_quick_starts_for_callers_does_not_wait_for_further_slow_starts(slots):
     async def load(shard):
         await asyncio.sleep(5 if shard.key.startswith("slow") else 0.01)
 
+    options = {"on_start": load, "on_stop": AsyncMock(), "max_concurrent_callbacks": slots}
     async with (
         LocalCluster() as cluster,
-        cluster.executor("a", on_start=load, on_stop=AsyncMock()) as executor,
+        cluster.executor("a", **options) as executor,
         cluster.router() as router,
         cluster.operator() as operator,
     ):
@@ -62,7 +64,7 @@ async def test_endless_requests_for_new_keys_do_not_keep_another_shard_from_star
         for number in itertools.count():
             await switchboard.call(f"new-{caller}-{number}", AsyncMock(), pytest.fail)
 
-    options = {"on_start": load, "on_stop": AsyncMock(), "max_concurrent_callbacks": 1}
+    options = {"on_start": load, "on_stop": AsyncMock(), "max_concurrent_callbacks": 4}
     async with (
         LocalCluster() as cluster,
         cluster.executor("a", **options) as executor,
@@ -70,11 +72,11 @@ async def test_endless_requests_for_new_keys_do_not_keep_another_shard_from_star
         cluster.operator() as operator,
     ):
         switchboard = Switchboard(executor, router)
-        callers = [asyncio.create_task(request_new_keys(caller)) for caller in range(10)]
+        callers = [asyncio.create_task(request_new_keys(caller)) for caller in range(30)]
         await cluster.until(lambda: len(started) > 10)
         await operator.declare_shards("test", [f"quiet-{number}" for number in range(20)])
         started.clear()
-        await cluster.advance(4)
+        await cluster.advance(2)
         for caller in callers:
             caller.cancel()
     assert 5 <= sum(key.startswith("quiet") for key in started[:30]) <= 8
