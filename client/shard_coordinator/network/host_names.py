@@ -50,7 +50,7 @@ class HostName:
         self._lookup: Future[None] = Future()
         self._lookup.set_result(None)
         self._began_at = -math.inf
-        self._error = ""
+        self.error: Exception | None = None  # of the last lookup that has failed
 
     @property
     def ips(self) -> list[str]:
@@ -75,7 +75,8 @@ class HostName:
         elif wait_s > 0.0 and not self._lookup.done():
             await asyncio.wait([_end_of(self._lookup)], timeout=wait_s)
         if not self._addresses:
-            what = f"the DNS lookup of {self.host} failed: {self._error}"
+            cause = getattr(self.error, "strerror", None) or self.error
+            what = f"the DNS lookup of {self.host} failed: {cause}"
             raise socket.gaierror(socket.EAI_FAIL, what)
         return self._addresses
 
@@ -93,17 +94,15 @@ class HostName:
                 target=self._look_up, args=[lookup], name="shard-resolver", daemon=True
             ).start()
         except RuntimeError as error:  # the process is at its limit of threads
-            self._error = str(error)
+            self.error = error
             lookup.set_result(None)
 
     def _look_up(self, lookup: Future[None]) -> None:
         try:
             entries = socket.getaddrinfo(self.host, 0, type=socket.SOCK_STREAM)
             self._addresses = [Address(entry[0], ip_of(entry[4])) for entry in entries]
-        except OSError as error:
-            self._error = error.strerror or str(error)
-        except ValueError as error:  # the name cannot be encoded
-            self._error = str(error)
+        except (OSError, ValueError) as error:  # the latter if the name cannot be encoded
+            self.error = error
         finally:
             lookup.set_result(None)
 

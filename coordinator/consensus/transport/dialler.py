@@ -120,6 +120,7 @@ async def _resolve(name: HostName) -> list[str]:
     try:
         async with asyncio.timeout(LOOKUP_WAIT_S):
             addresses = await name.resolve()
-    except TimeoutError:
-        raise OSError(name.explain_timeout("the DNS lookup was slow")) from None
+    except OSError:  # which includes the timeout
+        cause = name.error or "the lookup timed out"
+        raise OSError(f"cannot resolve {name.host}: {cause}") from None
     return list(dict.fromkeys(address.ip for address in addresses))

@@ -166,10 +166,17 @@ async def test_a_first_lookup_that_hangs_is_logged_and_its_late_result_is_used(
     caplog.set_level("INFO")
     pools.dns.hanging.update(pools.dns.records)
     a, b = await pools.start("a", members="ab"), await pools.start("b", members="ab")
-    await until(lambda: "the DNS lookup of a.test got no response" in caplog.text)
+    await until(lambda: "cannot resolve a.test: the lookup timed out" in caplog.text)
     assert pools.dns.lookups["a.test"] == 1
     pools.dns.hanging.clear()
     await until(lambda: a.up and b.up)
+
+
+async def test_a_name_that_does_not_exist_is_logged_with_the_error(pools: Pools, caplog):
+    caplog.set_level("INFO")
+    await pools.start("b", members="ab")
+    pools.dns.records.clear()
+    await until(lambda: "cannot resolve a.test: [Errno" in caplog.text)
 
 
 async def test_a_link_returns_while_dns_does_not_respond(pools: Pools):
