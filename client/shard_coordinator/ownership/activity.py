@@ -36,6 +36,11 @@ request_blocks: Final = contextvars.ContextVar["RequestBlocks | None"]("blocks",
 """A request sets this to follow its blocks, and those of its tasks and threads."""
 running_request: Final = contextvars.ContextVar["weakref.ref[Use] | None"]("request", default=None)
 """The request to which the running code belongs. Its tasks may outlive it."""
+batch_handler: Final = contextvars.ContextVar["Block | None"]("batch_handler", default=None)
+"""The block around the running handler of a batch's key.
+
+Further blocks may begin while it is open. Their refusal would look like a rejection of the key, and
+the sender would repeat the items that were already handled."""
 
 
 def current_task() -> asyncio.Task[Any] | None:
@@ -630,6 +635,8 @@ class Block(Use):
 
     def admit_late(self) -> bool:
         """Decide whether it begins although the shard is stopping."""
+        if self.scope is None and self._activity.is_open(batch_handler.get()):
+            return True
         if self._what == STATE_USE and self.scope is None and self._is_part_of_awaited_work():
             return True
         return self._of_request is not None and self._of_request.admit_late(self)

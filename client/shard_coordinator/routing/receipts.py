@@ -19,7 +19,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import Key, as_list, key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.waiters import Waiters, wait_for_change
-from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.activity import Block, batch_handler
 from shard_coordinator.routing.attempts import RETRY_MAX_S, RETRY_S, takes_requests
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -85,8 +85,9 @@ class Receiver:
         async def receive_key(key: str, items: V) -> None:
             if (shard := await self._arrival(key, deadline)) is None:
                 return
+            block = Block(shard.activity, "a request")
             try:
-                with Block(shard.activity, "a request"):
+                with block, batch_handler.set(block):
                     await handle(shard, items)
             except (Exception, asyncio.CancelledError) as error:
                 if is_cancelling():
@@ -129,8 +130,9 @@ class Receiver:
     def _handle_in_thread[V](
         self, shard: Shard, items: V, handle: Callable[[Shard, V], object]
     ) -> Receipt:
+        block = Block(shard.activity, "a request")
         try:
-            with Block(shard.activity, "a request"):
+            with block, batch_handler.set(block):
                 if not takes_requests(shard):
                     return []
                 _check_has_run(handle(shard, items))

@@ -96,6 +96,18 @@ async def test_a_switchboard_delivers_new_keys_here_and_there(run_in_thread):
     await run_in_thread(check)
 
 
+async def test_a_handler_may_begin_a_block_after_its_shard_has_finished(run_in_thread):
+    def check(_router, executors):
+        def handle(shard, _items):
+            shard.finish()
+            with shard.in_use():
+                pass
+
+        assert executors["a"].receive({"a": 0}, handle) == ["a"]
+
+    await run_in_thread(check)
+
+
 async def test_an_async_handler_does_not_count_as_delivery(run_in_thread):
     def check(_router, executors):
         (entry,) = executors["a"].receive({"a": 0}, lambda _shard, _items: asyncio.sleep(0))

@@ -66,6 +66,36 @@ async def test_a_move_waits_for_a_handler(cluster, fleet):
     assert receiving.result() == ["here"]
 
 
+async def test_a_handler_is_not_rejected_halfway_if_its_shard_finishes(cluster, fleet):
+    executor, handled = fleet.executors["a"], []
+
+    async def handle(shard, items):
+        for item in items:
+            with shard.in_use():
+                await asyncio.sleep(0.5)
+                handled.append(item)
+
+    receiving = asyncio.create_task(executor.receive({"here": range(8)}, handle))
+    await cluster.advance(0.1)
+    executor.owned("here").finish()
+    assert (await receiving, handled) == (["here"], list(range(8)))
+
+
+async def test_a_task_that_outlives_its_handler_begins_no_block_in_a_stopping_shard(fleet):
+    async def later(shard):
+        await asyncio.sleep(0)
+        with shard.in_use():
+            pass
+
+    async def handle(shard, tasks):
+        shard.finish()
+        tasks.append(asyncio.create_task(later(shard)))
+
+    assert await fleet.executors["a"].receive({"here": (tasks := [])}, handle) == ["here"]
+    with pytest.raises(Misdirected):
+        await tasks[0]
+
+
 @pytest.mark.parametrize(
     ("error", "receipt"),
     [
