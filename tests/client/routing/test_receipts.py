@@ -91,7 +91,8 @@ async def test_a_task_that_outlives_its_handler_begins_no_block_in_a_stopping_sh
         shard.finish()
         tasks.append(asyncio.create_task(later(shard)))
 
-    assert await fleet.executors["a"].receive({"here": (tasks := [])}, handle) == ["here"]
+    tasks = []
+    assert await fleet.executors["a"].receive({"here": tasks}, handle) == ["here"]
     with pytest.raises(Misdirected):
         await tasks[0]
 
