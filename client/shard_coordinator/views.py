@@ -226,29 +226,40 @@ class BlockedShard(Struct, frozen=True):
 
 
 class DrainView(Struct, frozen=True):
-    """The progress of a drain. `drained` means that no shard or awaited work is left."""
+    """A drain and its progress."""
 
-    id: str
-    target: str = ""
+    id: str  #: Drain ID.
+    target: str = ""  #: `executor/NAME`, `host/NAME` or `zone/NAME`.
     state: str = "draining"
-    reason: str = ""
-    by: str = ""
-    since: str = ""
-    until: str | None = None  # expiry time
-    finished_at: str | None = None  # when the target first became empty
-    shards_left: int = 0
-    shards_moved: int = 0
-    blocked: list[BlockedShard] = []
-    shards_waiting: int = 0  # shards whose move waits for running work
-    waiting: list[AwaitedWork] = []  # the 10 oldest
-    warnings: list[str] = []  # such as a host without executors, or stops that failed
-    result: str = "unknown"  # ok, restored, starting, failing, lost or pending
-    shards_lost: int = 0  # shards whose state may be lost
-    shards_starting: int = 0  # moved shards that are not yet confirmed to run
-    shards_failing: int = 0  # moved shards that fail now, and did not before
-    shards_failed_once: int = 0  # moved shards whose single failure does not count
-    backed_off: list[str] | None = None  # up to 10 other executors
-    starting: list[str] = []  # the keys of up to 10 of the shards in `shards_starting`
+    """`blocked`: no remaining shard can move. `drained`: every shard has been released, and the
+    work that belongs to no shard has ended."""
+    reason: str = ""  #: The operator's reason.
+    by: str = ""  #: Who started the drain.
+    since: str = ""  #: When the drain started.
+    until: str | None = None  #: When it expires; null if it does not.
+    finished_at: str | None = None  #: When the target first became empty.
+    shards_left: int = 0  #: Number of shards still on the target.
+    shards_moved: int = 0  #: Number of shards moved so far.
+    blocked: list[BlockedShard] = []  #: Up to 100 shards that cannot move.
+    shards_waiting: int = 0  #: Number of shards whose move waits for running work.
+    waiting: list[AwaitedWork] = []  #: The work that it waits for: the 10 oldest. Needs a leader.
+    warnings: list[str] = []
+    """Why `drained` may not be the intended result, such as a host without executors, failed stops
+    or failing shards. A script should check that this is empty."""
+    result: str = "unknown"
+    """`ok`: it is drained, no state was lost, and the moved shards run. `lost`, `failing` or
+    `starting`: it is drained, and that count is the first above 0. `pending`: it is not drained, or
+    no leader has the executors' reports. `unknown`: it began before an upgrade. `restored`: like
+    `ok`, but what it did before a restore is not known."""
+    shards_lost: int = 0  #: Number of shards that did not stop cleanly, so their state may be lost.
+    shards_starting: int = 0
+    """Number of moved shards that no regular heartbeat has confirmed to run."""
+    shards_failing: int = 0
+    """Number of moved shards that fail now, or have no responsive owner. A task or job that failed
+    before its move does not count."""
+    shards_failed_once: int = 0  #: Number of moved shards whose single failure does not count.
+    backed_off: list[str] | None = None  #: Up to 10 other executors that are backed off or cut off.
+    starting: list[str] = []  #: The keys of up to 10 of the shards in `shards_starting`.
 
 
 class DrainsPage(Struct, frozen=True):
@@ -291,10 +302,11 @@ class Strike(Struct, frozen=True):
 class ShardErrorView(Struct, frozen=True):
     """The error of a failed start or task."""
 
-    error: str = ""
-    executor: str = ""
-    at: str = ""
-    pattern: str = ""  # the error without identifiers, to group errors by
+    error: str = ""  #: The executor's message, up to 256 characters.
+    executor: str = ""  #: Where it happened.
+    at: str = ""  #: When it happened.
+    pattern: str = ""
+    """The message without the shard's key and other identifiers, to group errors by."""
 
 
 class NotThere(Struct, frozen=True):
@@ -319,52 +331,55 @@ class ShardThen(Struct, frozen=True):
 
 
 class JobView(Struct, frozen=True):
-    """A scheduled job of a shard."""
+    """A scheduled job of a shard, as its owners have reported it."""
 
-    name: str
-    next_run: str  # in the past until that run has succeeded
-    last_run: str | None = None  # when the last successful run began
-    last_due: str | None = None
-    duration_s: float | None = None
-    last_error: str | None = None  # it stays after a successful run
-    last_error_at: str | None = None
-    state: str | None = None  # failing, late, running, idle, parked or off; None if unknown
-    running_s: float | None = None  # the age of the run that is under way
-    late_s: float | None = None
+    name: str  #: The job's name.
+    next_run: str
+    """The next due time. It is in the past while that run is under way or is retried, and in the
+    year 9999 if the job is off."""
+    last_run: str | None = None  #: When its last successful run began.
+    last_due: str | None = None  #: When that run was due.
+    duration_s: float | None = None  #: How long that run took.
+    last_error: str | None = None  #: The last error, even if a run has succeeded since.
+    last_error_at: str | None = None  #: When it happened.
+    # failing, late, running, idle, parked or off
+    state: str | None = None  #: Null without a leader, or if the owner lacks the job.
+    running_s: float | None = None  #: The age of the run that is under way.
+    late_s: float | None = None  #: How long a late run has waited.
 
 
 class JobShardView(JobView, frozen=True, kw_only=True):
     """A scheduled job of a shard, with that shard's key and owner."""
 
-    key: str
-    executor: str | None = None
+    key: str  #: Shard key.
+    executor: str | None = None  #: The shard's owner.
 
 
 class JobShards(Struct, frozen=True):
-    """A job's shards, worst first."""
+    """The shards of one job."""
 
-    shards: list[JobShardView]
-    total: int  # including those beyond the limit
+    shards: list[JobShardView]  #: Failing shards first, then late and running ones.
+    total: int  #: The number of matching shards, including those beyond `limit`.
 
 
 class JobSummary(Struct, frozen=True):
     """A scheduled job, with counts of its shards."""
 
-    name: str
-    schedule: str | None = None  # None if no executor reports it
-    shards: int = 0  # except those that are parked, or for which it is off
-    running: int = 0
-    late: int = 0
-    failing: int = 0
-    longest_run: JobShardView | None = None  # among those under way
-    last_failure: JobShardView | None = None  # among the failing shards
-    longest_wait: JobShardView | None = None  # among the late shards
+    name: str  #: The job's name.
+    schedule: str | None = None  #: A description for people. Null if no executor reports one.
+    shards: int = 0  #: Its shards, except those that are parked or for which it is off.
+    running: int = 0  #: Shards with a run under way. They may also be late or failing.
+    late: int = 0  #: Shards that are not failing, and whose run has waited for 10 s or more.
+    failing: int = 0  #: Shards without a successful run since their last error.
+    longest_run: JobShardView | None = None  #: The shard with the oldest run that is under way.
+    last_failure: JobShardView | None = None  #: The failing shard with the latest error.
+    longest_wait: JobShardView | None = None  #: The late shard whose run has waited longest.
 
 
 class JobList(Struct, frozen=True):
     """The scheduled jobs of a namespace."""
 
-    jobs: list[JobSummary]
+    jobs: list[JobSummary]  #: Sorted by name.
 
 
 class JobRunView(Struct, frozen=True):
@@ -448,33 +463,35 @@ class DeclareAnswer(Struct, frozen=True):
 
 
 class EventView(Struct, frozen=True):
-    """An event log entry. A bulk event covers `count` shards."""
+    """An entry in the event log."""
 
-    id: int
-    at: str = ""
-    kind: str = ""
-    shard: str | None = None
-    epoch: int | None = None
-    executor: str | None = None  # the affected executor; for a move, the previous owner
-    target: str | None = None  # the executor that gets the shard
-    host: str | None = None
-    cause: str = ""
-    by: str = ""
-    reason: str = ""
-    detail: str = ""
-    count: int = 1
-    undoes: int | None = None  # ID of the event that this one undid
-    can_undo: bool = False  # the data needed to undo this action is retained
-    zone: str | None = None
+    id: int  #: Event ID. IDs increase and are never reused within a cluster.
+    at: str = ""  #: When the event happened.
+    kind: str = ""  #: What happened.
+    shard: str | None = None  #: Key of the affected shard.
+    epoch: int | None = None  #: Epoch of the affected shard.
+    executor: str | None = None  #: The affected executor. For a move, the previous owner.
+    target: str | None = None  #: The executor that receives the shard.
+    host: str | None = None  #: The affected host.
+    cause: str = ""  #: The coordinator's code for why it happened.
+    by: str = ""  #: Who requested it; empty if it was not an action.
+    reason: str = ""  #: The reason given with the action.
+    detail: str = ""  #: Further information.
+    count: int = 1  #: Number of shards, if the event summarises several from one commit.
+    undoes: int | None = None  #: ID of the event that this one undid.
+    can_undo: bool = False
+    """Whether undo is supported. It still fails if the state has changed since."""
+    zone: str | None = None  #: The drained or cordoned zone.
 
 
 class EventsPage(Struct, frozen=True):
-    """Events, oldest first. Pass `cursor` as `after` to get the next page."""
+    """A page of events."""
 
-    events: list[EventView] = []
-    cursor: str = ""
-    more: bool = False  # another page is available
-    missed: bool = False  # some events after the cursor are no longer retained
+    events: list[EventView] = []  #: Matching events, oldest first.
+    cursor: str = ""  #: Pass this as `after` to get the next page.
+    more: bool = False  #: Whether more events are available now.
+    missed: bool = False
+    """Events since `after` were discarded, or `after` is from another cluster."""
 
 
 class MassFailureView(Struct, frozen=True):
@@ -556,15 +573,17 @@ class ClusterView(Struct, frozen=True):
 
 
 class ExecutorShare(Struct, frozen=True):
-    """An executor's share of the total load."""
+    """One executor's share of the load."""
 
-    executor: str
-    load: float = 0.0
-    share: float = 0.0
+    executor: str  #: Executor name.
+    load: float = 0.0  #: Total smoothed load of its shards.
+    share: float = 0.0  #: Its fraction of the namespace's load, from 0 to 1.
     utilisation: float = 0.0
-    shards: int = 0
-    has_capacity: bool = True  # if not, utilisation is plain load
-    next_shards: int | None = None  # as in `load`, a moving shard counts at its next owner
+    """Load divided by capacity, as a mean over `balancer.smoothing_horizon_s`."""
+    shards: int = 0  #: Number of shards it owns.
+    has_capacity: bool = True  #: False if capacity is undeclared. Utilisation then equals load.
+    next_shards: int | None = None
+    """Number of shards in `load`, where a moving one counts at its next owner."""
 
 
 class DominantShard(Struct, frozen=True):
@@ -595,22 +614,25 @@ class PauseView(Struct, frozen=True):
 
 
 class HoldView(Struct, frozen=True):
-    """A fault, or a condition that delays placement, failover or balancing."""
+    """A fault, or a condition that delays failover, assignment or balancing."""
 
-    namespace: str
-    kind: str = ""
-    reason: str = ""
-    message: str = ""
-    remedy: str = ""  # the setting or command that ends it
-    needs_attention: bool = False
+    namespace: str  #: Namespace name.
+    kind: str = ""  #: The condition, such as `failing`. The operations reference lists them.
+    reason: str = ""  #: Machine-readable cause.
+    message: str = ""  #: Explanation of the hold.
+    remedy: str = ""  #: The setting or command that ends it.
+    needs_attention: bool = False  #: False if it is brief, harmless, or an operator's choice.
     retry_in_s: float | None = None
-    severity: str = ""  # info, notice, warning or blocking
+    """Seconds until the leader acts by itself, if that is scheduled."""
+    severity: str = ""
+    """`shardctl cluster check` omits `info`, prints a `notice`, and fails for a `warning`. With
+    `--for-restart`, it fails only for `blocking`."""
 
 
 class HoldsPage(Struct, frozen=True):
-    """The holds of all namespaces."""
+    """A list of holds."""
 
-    holds: list[HoldView] = []
+    holds: list[HoldView] = []  #: The holds of every namespace that the caller may see.
 
 
 class BalanceView(Struct, frozen=True):
@@ -651,19 +673,20 @@ class BalanceView(Struct, frozen=True):
 
 
 class RoomView(Struct, frozen=True):
-    """Predicted utilisation of the executors that remain after a drain or eviction."""
+    """The state of the remaining executors after others are emptied."""
 
-    executors: int = 0
-    capacity: float = 0.0
-    mean_before: float = 0.0
-    mean_after: float = 0.0
-    hottest_before: float = 0.0
-    hottest_after: float = 0.0
-    hottest_executor: str | None = None
-    mark: float | None = None  # highest mean utilisation allowed without `force`
-    pinned: int = 0  # shards that stay until they are unpinned
-    unplaced: int = 0  # shards with no eligible executor
-    has_capacity: bool = True  # if not, utilisation is plain load
+    executors: int = 0  #: Number of remaining executors that accept shards.
+    capacity: float = 0.0  #: Their total capacity.
+    mean_before: float = 0.0  #: Current mean utilisation, including the executors to be emptied.
+    mean_after: float = 0.0  #: Mean utilisation of the remaining executors.
+    hottest_before: float = 0.0  #: Current highest utilisation.
+    hottest_after: float = 0.0  #: Highest utilisation afterwards. Later balancing may lower it.
+    hottest_executor: str | None = None  #: The busiest executor afterwards; null if none remains.
+    mark: float | None = None
+    """Highest `mean_after` allowed without `force`; null without capacities or a `high_mark`."""
+    pinned: int = 0  #: Number of shards that stay until they are unpinned.
+    unplaced: int = 0  #: Number of shards that no executor could take.
+    has_capacity: bool = True  #: False if capacity is undeclared. Utilisation then equals load.
 
 
 class DryRunAnswer(Struct, frozen=True):
@@ -721,53 +744,54 @@ class FleetView(Struct, frozen=True):
 
 
 class PlanView(Struct, frozen=True):
-    """The moves and predicted result of a balancing pass."""
+    """The moves of one balancing pass."""
 
-    start_gap: float = 0.0
-    stop_gap: float = 0.0
-    budget: int = 0
-    moves: int = 0
-    moved: list[PlannedMove] = []  # may be truncated; `moves` is the total
-    moved_load: float = 0.0
-    held_back: int = 0
-    rejected: list[RejectedMove] = []
-    stopped: str = ""
-    stopped_why: str = ""
-    blocked: str | None = None
-    blocked_why: str | None = None
-    skipped: str | None = None  # why balancing is currently skipped
-    skipped_why: str | None = None
-    before: FleetView = FleetView()
-    after: FleetView = FleetView()
-    best_possible: float = 0.0
-    best_possible_hottest: float = 0.0
-    by: str | None = None  # with "count", every shard's load is 1 in these figures
-    urgent: bool = False
+    start_gap: float = 0.0  #: The utilisation gap that starts a pass, as a fraction of the mean.
+    stop_gap: float = 0.0  #: The utilisation gap that ends a pass, as a fraction of the mean.
+    budget: int = 0  #: Maximum number of moves.
+    moves: int = 0  #: Number of planned moves.
+    moved: list[PlannedMove] = []  #: The first 100 moves, in planning order.
+    moved_load: float = 0.0  #: Total load of the moved shards.
+    held_back: int = 0  #: Number of moves deferred by the limit on handoffs per executor.
+    rejected: list[RejectedMove] = []  #: Up to 40 rejected moves.
+    stopped: str = ""  #: Why planning ended.
+    stopped_why: str = ""  #: Explanation of `stopped`.
+    blocked: str | None = None  #: Why the busiest executor cannot shed load, if it needs to.
+    blocked_why: str | None = None  #: Explanation of `blocked`.
+    skipped: str | None = None  #: Why balancing is suspended, if it is.
+    skipped_why: str | None = None  #: Explanation of `skipped`.
+    before: FleetView = FleetView()  #: Utilisation before the moves.
+    after: FleetView = FleetView()  #: Predicted utilisation after the moves.
+    best_possible: float = 0.0  #: Lower bound on the spread of any placement of these shards.
+    best_possible_hottest: float = 0.0  #: Lower bound on the highest utilisation.
+    by: str | None = None  #: With `count`, every shard's load is 1 in these figures.
+    urgent: bool = False  #: Whether this is an urgent rebalance rather than fine tuning.
 
 
 class WhatIfView(Struct, frozen=True):
-    """The final result of balancing a hypothetical fleet."""
+    """The placement that the planner would eventually reach on a hypothetical fleet."""
 
-    executors: int = 0
-    owed: int = 0  # shards that must move because their executor was removed
-    unplaced: int = 0  # shards with no eligible executor
-    passes: int = 0  # budget windows needed for the balancing moves
-    static_hash: float = 0.0
-    plan: PlanView = PlanView()
+    executors: int = 0  #: Number of executors in the simulated fleet.
+    owed: int = 0  #: Number of shards that must move because their executor was removed.
+    unplaced: int = 0  #: Number of shards that no executor could take.
+    passes: int = 0  #: Number of budget windows that the balancing moves need.
+    static_hash: float = 0.0  #: Highest utilisation under `blake2s(key) % n`.
+    plan: PlanView = PlanView()  #: The balancing moves that follow the required ones.
 
 
 class CapacityRow(Struct, frozen=True):
-    """Predicted peak utilisation for one fleet size."""
+    """The simulated result for one fleet size."""
 
-    executors: int = 0
-    mean: float = 0.0
-    best_possible: float = 0.0
-    planned: float = 0.0
-    static_hash: float = 0.0
-    moves: int = 0
-    spread: float = 0.0
+    executors: int = 0  #: Number of executors.
+    mean: float = 0.0  #: Mean utilisation.
+    best_possible: float = 0.0  #: Lower bound on the highest utilisation.
+    planned: float = 0.0  #: Highest utilisation after balancing.
+    static_hash: float = 0.0  #: Highest utilisation under `blake2s(key) % n`.
+    moves: int = 0  #: Number of moves, including those off removed executors.
+    spread: float = 0.0  #: Standard deviation of executor utilisation, divided by the mean.
     is_enough: bool | None = None
-    unplaced: int = 0
+    """False if shards would wait. Otherwise whether `planned` is at most `high_mark`, or null."""
+    unplaced: int = 0  #: Number of shards that pools and ceilings would leave waiting.
 
 
 class ZoneLossView(Struct, frozen=True):
@@ -783,49 +807,54 @@ class ZoneLossView(Struct, frozen=True):
 
 
 class PoolView(Struct, frozen=True):
-    """The state of a pool. Its rule is in `Policy.pools`."""
+    """The state of a pool."""
 
-    pool: str
-    executors: int = 0
-    available: int = 0
-    shards: int = 0
-    load: float = 0.0
-    memory: int = 0
-    waiting: int = 0  # unassigned shards that no executor may take
-    waiting_reason: str | None = None  # pool, max_shards or max_memory
-    waiting_why: str | None = None
-    waiting_example: str | None = None
-    outside: int = 0  # its shards that run in another pool
-    over_ceiling: int = 0  # executors above a ceiling
+    pool: str  #: Pool name. `default` holds whatever no other pool selects.
+    executors: int = 0  #: Number of its executors.
+    available: int = 0  #: Number of those that accept shards.
+    shards: int = 0  #: Number of shards on its executors.
+    load: float = 0.0  #: Total smoothed load of those shards.
+    memory: int = 0  #: Total memory of those shards.
+    waiting: int = 0  #: Number of its unassigned shards that no executor may take.
+    waiting_reason: str | None = None  #: `pool`, `max_shards` or `max_memory`.
+    waiting_why: str | None = None  #: Explanation of `waiting_reason`.
+    waiting_example: str | None = None  #: The key of a waiting shard.
+    outside: int = 0  #: Number of its shards that run in another pool.
+    over_ceiling: int = 0  #: Number of its executors that are above a ceiling.
     needed: int | None = None
-    may_run_outside: bool = False  # whether `when_empty` allows `outside` now
+    """Fewest executors for `high_mark` and the ceilings; null without either."""
+    may_run_outside: bool = False  #: Whether `when_empty` allows that now.
 
 
 class PoolsPage(Struct, frozen=True):
     """The pools of a namespace."""
 
-    pools: list[PoolView]
-    has_limits: bool = False
+    pools: list[PoolView]  #: Every pool, including `default`, sorted by name.
+    has_limits: bool = False  #: Whether any pool or ceiling is configured.
 
 
 class CapacityView(Struct, frozen=True):
-    """An estimate of the number of executors needed."""
+    """An estimate of how many executors the current load needs."""
 
-    demand: float = 0.0
-    executors: int = 0
-    capacity: float = 0.0
-    fair_share: float = 0.0
-    floor: float = 0.0
-    heaviest_shard: float = 0.0
-    high_mark: float | None = None
+    demand: float = 0.0  #: Total smoothed load of all shards.
+    executors: int = 0  #: Number of executors that accept shards.
+    capacity: float = 0.0  #: Their total capacity.
+    fair_share: float = 0.0  #: `demand` divided by `executors`.
+    floor: float = 0.0  #: Minimum load of the busiest executor: `fair_share` or `heaviest_shard`.
+    heaviest_shard: float = 0.0  #: The highest load of a single shard.
+    high_mark: float | None = None  #: The policy's `balancer.high_mark`.
     needed: int | None = None
+    """The smallest fleet that the balancer keeps within `high_mark` and the ceilings; null if
+    neither is set. Without pools and ceilings, also null if no fleet would do, as when most shards
+    exceed the mark. Otherwise each such shard counts as one executor."""
     needed_planned: int | None = None
-    lower_bound: bool = False  # an executor is saturated, so demand exceeds the measurement
-    saturated: list[str] = []
-    unmeasured_ratio: float = 0.0
-    table: list[CapacityRow] = []
-    has_capacity: bool = True  # if not, utilisation is plain load
-    zone_loss: ZoneLossView | None = None
+    """The smallest fleet in `table` that stays within `high_mark`."""
+    lower_bound: bool = False  #: An executor is saturated, so real demand is higher than measured.
+    saturated: list[str] = []  #: Names of the saturated executors.
+    unmeasured_ratio: float = 0.0  #: Fraction of shards whose load is unknown or stale.
+    table: list[CapacityRow] = []  #: One row per simulated fleet size.
+    has_capacity: bool = True  #: False if capacity is undeclared. Utilisation then equals load.
+    zone_loss: ZoneLossView | None = None  #: Null if no executor reports a zone.
 
 
 class RealisedView(Struct, frozen=True):

@@ -65,14 +65,17 @@ from coordinator.api.schemas.data_plane import (
     CursorResponse,
     HeartbeatResponse,
     IdleOfferRequest,
-    OwnerResponse,
     OwnersRequest,
     OwnersResponse,
-    RoutingResponse,
 )
 from coordinator.api.schemas.jobs import JobsRequest, JobsResponse
 from coordinator.core.model.reports import HeartbeatRequest
-from shard_coordinator.wire.protocol import DepartedAnswer, IdleOfferAnswer
+from shard_coordinator.wire.protocol import (
+    DepartedAnswer,
+    IdleOfferAnswer,
+    OwnerAnswer,
+    RoutingAnswer,
+)
 
 _DATA_PLANE: Final = (
     Route(
@@ -115,7 +118,7 @@ _DATA_PLANE: Final = (
             ),
             CONSISTENCY,
         ),
-        response=OwnerResponse,
+        response=OwnerAnswer,
         reasons=(
             "namespace_not_found",
             "shard_not_found",
@@ -148,7 +151,7 @@ _DATA_PLANE: Final = (
         permission=Permission.LOOK_UP,
         summary="Get or follow the routing table.",
         parameters=(AFTER, WAIT, CONSISTENCY),
-        response=RoutingResponse,
+        response=RoutingAnswer,
         statuses=(200, 304),
         reasons=(*MISSING, *WATCH),
         has_msgpack=True,

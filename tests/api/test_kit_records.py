@@ -14,7 +14,7 @@ import pytest
 from msgspec import inspect as shapes
 
 from coordinator.api.http.problems import Problem
-from coordinator.api.openapi.kit_records import ENUMERATIONS, is_kit_record
+from coordinator.api.openapi.kit_records import SENT_TYPES, is_kit_record
 from coordinator.api.schemas.actions import DryRunResponse
 from shard_coordinator import views
 from shard_coordinator.wire import protocol, traffic
@@ -151,9 +151,11 @@ def test_every_record_of_the_kit_is_part_of_a_tested_message():
     assert declared == {kit for kit, _ in REQUESTS + RESPONSES}
 
 
-@pytest.mark.parametrize(("record", "field"), ENUMERATIONS)
-def test_the_kit_accepts_a_value_that_a_newer_node_adds(record: type, field: str):
-    assert msgspec.convert("new", get_type_hints(record)[field]) == "new"
+@pytest.mark.parametrize(("record", "field"), SENT_TYPES)
+def test_the_kit_accepts_the_published_type_and_a_value_that_a_newer_node_adds(record, field: str):
+    read, sent = get_type_hints(record)[field], SENT_TYPES[record, field]
+    assert json_types(shapes.type_info(sent)) <= json_types(shapes.type_info(read))
+    assert '"enum"' not in msgspec.json.encode(msgspec.json.schema(read)).decode()
 
 
 def constructor_calls() -> Iterator[tuple[type, ast.Call, str]]:
@@ -179,6 +181,8 @@ def test_a_node_passes_every_field_of_a_shared_record():
     for record, call, location in constructor_calls():
         fields = record.__struct_fields__
         passed = {*fields[: len(call.args)], *(keyword.arg for keyword in call.keywords)}
+        if None in passed:  # `**asdict(...)` of a complete record of the base class
+            passed = passed - {None} | set(record.__base__.__struct_fields__)
         assert passed == set(fields), location
         built.add(record)
     assert built >= {kit for kit, node in RESPONSES if kit is node}, "call the class directly"

@@ -19,7 +19,6 @@ from coordinator.api.schemas.data_plane import (
     HeartbeatResponse,
     OwnersRequest,
     OwnersResponse,
-    RoutingResponse,
 )
 from coordinator.core.model.reports import (
     HealthReport,
@@ -29,6 +28,7 @@ from coordinator.core.model.reports import (
     TrafficReport,
 )
 from shard_coordinator import shard_for
+from shard_coordinator.wire.protocol import RoutingAnswer
 from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT
 
@@ -124,7 +124,7 @@ def test_json_examples_match_their_schemas():
         AcksRequest,
         OwnersRequest,
         OwnersResponse,
-        RoutingResponse,
+        RoutingAnswer,
         AssignmentsResponse,
         HeartbeatRequest,
         AcksRequest,

@@ -365,17 +365,17 @@ class NextOwner(Struct, frozen=True):
 
 
 class OwnerAnswer(Struct, frozen=True):
-    """The response to an owner lookup."""
+    """The owner of a shard."""
 
-    namespace: str
-    key: str
-    executor: str
-    epoch: int
-    address: str = ""
-    host: str = ""
-    state: str = "owned"
-    next: NextOwner | None = None
-    cursor: str = ""
+    namespace: str  #: Namespace name.
+    key: str  #: Shard key.
+    executor: str  #: The owner's name.
+    epoch: int  #: The fencing token. It increases each time the shard is assigned.
+    address: str = ""  #: Where to reach the owner.
+    host: str = ""  #: The owner's host.
+    state: str = "owned"  #: `owned`, or the stage of a handoff.
+    next: NextOwner | None = None  #: The next owner, during a handoff.
+    cursor: str = ""  #: The revision that was read.
 
 
 class RoutedExecutor(Struct, frozen=True):
@@ -388,16 +388,16 @@ class RoutedExecutor(Struct, frozen=True):
 
 
 class RoutingAnswer(Struct, frozen=True):
-    """A full routing table, or the changes since the requested cursor."""
+    """The routing table, or its changes since a cursor."""
 
-    kind: Literal["snapshot", "delta"]
-    cursor: str
-    executors: dict[str, RoutedExecutor] = {}
-    owners: dict[str, tuple[str, int]] = {}
-    moving: dict[str, str] = {}
-    parked: list[str] = []
-    removed: list[str] = []
-    park_causes: dict[str, str] = {}  # by key in `parked`; an older node sends none
+    kind: Literal["snapshot", "delta"]  #: A snapshot replaces the table; a delta updates it.
+    cursor: str  #: Pass this as `after` in the next poll.
+    executors: dict[str, RoutedExecutor] = {}  #: Executors by name.
+    owners: dict[str, tuple[str, int]] = {}  #: `[executor, epoch]` by shard key.
+    moving: dict[str, str] = {}  #: The next owner of each shard in handoff.
+    parked: list[str] = []  #: Keys of parked shards.
+    removed: list[str] = []  #: In a delta, the keys that no longer have an owner.
+    park_causes: dict[str, str] = {}  #: Who has parked each of those.
 
 
 class DepartedAnswer(Struct, frozen=True):

@@ -20,13 +20,7 @@ from coordinator.api.dispatch.route import LeaderForwarding
 from coordinator.api.http.problems import ApiError
 from coordinator.api.http.query import boolean, idempotency_key
 from coordinator.api.schemas.actions import ReasonRequest
-from coordinator.api.schemas.balance import (
-    BalanceResponse,
-    ExecutorShare,
-    HoldsResponse,
-    HoldView,
-    PauseRequest,
-)
+from coordinator.api.schemas.balance import BalanceResponse, PauseRequest
 from coordinator.core import messages
 from coordinator.core.commands import PauseBalancer, ResumeBalancer
 from coordinator.core.model.policy import BalancerMode
@@ -38,7 +32,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacity
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively, work_to_read
-from shard_coordinator.views import DominantShard
+from shard_coordinator.views import DominantShard, ExecutorShare, HoldsPage, HoldView
 
 routes: Final = RouteTable()
 
@@ -98,13 +92,13 @@ async def rebalance(ctx: RequestContext[None]) -> web.Response:
 @routes.read(
     "/v1/cluster/holds",
     "holds.list",
-    HoldsResponse,
+    HoldsPage,
     leader=LeaderForwarding.REQUIRED,
     filters_namespaces=True,
 )
 async def list_all_holds(ctx: RequestContext[None]) -> web.Response:
     """List what delays failover or balancing in each namespace."""
-    return ctx.respond(HoldsResponse(holds=await run_cooperatively(_all_holds(ctx))))
+    return ctx.respond(HoldsPage(holds=await run_cooperatively(_all_holds(ctx))))
 
 
 def _all_holds(ctx: RequestContext[None]) -> Incremental[list[HoldView]]:

@@ -5,8 +5,8 @@ from math import ceil
 from typing import Final
 
 from coordinator.api.dispatch.context import AppContext, timestamp
-from coordinator.api.schemas.balance import HoldView, PassView
-from coordinator.api.schemas.plans import CapacityRow, PlanExecutorView, PlanResponse
+from coordinator.api.schemas.balance import PassView
+from coordinator.api.schemas.plans import PlanExecutorView
 from coordinator.core import messages
 from coordinator.core.balancing.trackers.decisions import Decision, PassEntry, PlanInputs
 from coordinator.core.balancing.trackers.state import BalancePass
@@ -27,11 +27,14 @@ from coordinator.core.queries.holds import list_holds, remedy
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from shard_coordinator.views import (
+    CapacityRow,
     DecisionView,
     FleetView,
+    HoldView,
     PassRow,
     PauseView,
     PlannedMove,
+    PlanView,
     RealisedView,
     RejectedMove,
 )
@@ -113,10 +116,10 @@ def plan_view(
     *,
     skipped: str = "",
     by_count: bool,
-) -> PlanResponse:
+) -> PlanView:
     """Describe a plan and the moves that the planner rejected."""
     widest = max(plan.least_gaps.values(), default=0.0)
-    return PlanResponse(
+    return PlanView(
         by="count" if by_count else "load",
         urgent=options.is_urgent,
         start_gap=max(options.start_gap, widest),

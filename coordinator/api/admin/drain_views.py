@@ -8,7 +8,7 @@ from coordinator.api.admin.action_warnings import no_executors
 from coordinator.api.admin.awaited_work import oldest, work_of_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.dispatch.context import RequestContext, timestamp
-from coordinator.api.schemas.executors import DrainState, DrainView
+from coordinator.api.schemas.executors import DrainState
 from coordinator.core.drains.decisions.pace import failing_in_flight
 from coordinator.core.model.actions import Drain
 from coordinator.core.planner import Incremental
@@ -18,7 +18,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
 from shard_coordinator._support.plurals import counted
-from shard_coordinator.views import BlockedShard
+from shard_coordinator.views import BlockedShard, DrainView
 
 SUGGESTIONS_MAX: Final = 3
 """In a list, only so many drains without executors get a similar name suggested. Each suggestion

@@ -35,7 +35,6 @@ from coordinator.api.schemas.executors import (
     CordonRequest,
     DrainRequest,
     DrainsResponse,
-    DrainView,
     ExecutorView,
 )
 from coordinator.core.commands import (
@@ -51,7 +50,7 @@ from coordinator.core.model.actions import Cordon, Drain, Target, targets_of
 from coordinator.core.model.types import TargetKind
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.leader.plan_worker import run_cooperatively
-from shard_coordinator.views import HostView, ZoneView
+from shard_coordinator.views import DrainView, HostView, ZoneView
 
 routes: Final = RouteTable()
 _NAMED_MAX: Final = 10

@@ -32,7 +32,7 @@ from coordinator.api.handlers.routing import wait_for_revision
 from coordinator.api.http.cursor import Cursor, CursorPosition
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import boolean, optional_instant_ms
-from coordinator.api.schemas.events import EventsResponse, EventView, UndoRequest
+from coordinator.api.schemas.events import UndoRequest
 from coordinator.core.commands import Applied, UndoAction
 from coordinator.core.messages import COORDINATOR
 from coordinator.core.model.events import Event, EventKind, position_at, revision_of
@@ -41,6 +41,7 @@ from coordinator.core.queries.failures import shown_note
 from coordinator.core.rules.handoffs import ABORTED_BY_LEADER
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.watches import EVENTS
+from shard_coordinator.views import EventsPage, EventView
 
 routes: Final = RouteTable()
 _ABORTED: Final = (
@@ -76,7 +77,7 @@ EventFilter = Callable[[Event], bool]
 @routes.read(
     f"{NS}/events",
     "events.list_all",
-    EventsResponse,
+    EventsPage,
     parameters=(AFTER, WAIT, *_FILTERS, _LIMIT),
     statuses=(200, 304),
     errors=WATCH,
@@ -262,7 +263,7 @@ def _respond_page(
 ) -> web.Response:
     page, has_more = events[:limit], len(events) > limit
     position = page[-1].id if has_more else position_at(namespace.revision)
-    response = EventsResponse(
+    response = EventsPage(
         events=[event_view(event) for event in page],
         cursor=str(Cursor(ctx.app.cluster_id, position)),
         more=has_more,

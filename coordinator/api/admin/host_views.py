@@ -70,16 +70,20 @@ def _is_involved(
     return leader_view is not None and may_get_claims(*leader_view, ctx.app.clock.monotonic())
 
 
+def _first[T: str](order: tuple[T, ...], present: set[str]) -> T:
+    return next(value for value in order if value in present)
+
+
 def _summarize(host: str, parts: list[HostInNamespace], all_drains: list[Drain]) -> HostSummary:
     drains = {part.namespace: part.drain for part in parts if part.drain is not None}
     views = drains.values()
     state: HostState = "active"
     result: Result = "pending"
     if all_drains and len(drains) == len(parts):
-        state = min((one.state for one in views), key=_STATE_ORDER.index, default="drained")
+        state = _first(_STATE_ORDER, {"drained", *(one.state for one in views)})
         # Before a restore, the host may have run shards of namespaces that are not among the parts.
         at_best: Result = "restored" if any(one.is_restored for one in all_drains) else "ok"
-        result = min([at_best, *(one.result for one in views)], key=_RESULT_ORDER.index)
+        result = _first(_RESULT_ORDER, {at_best, *(one.result for one in views)})
     return HostSummary(
         host=host,
         state=state,

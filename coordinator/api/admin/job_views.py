@@ -5,13 +5,12 @@ from collections.abc import Iterable
 from msgspec.structs import asdict, replace
 
 from coordinator.api.dispatch.context import timestamp
-from coordinator.api.schemas.jobs import JobShardView, JobSummary, JobView
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.queries.jobs import JobStatus, JobTotals, job_statuses
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Request, RunState
 from coordinator.core.tracking.soft_state import SoftState
-from shard_coordinator.views import JobRunView
+from shard_coordinator.views import JobRunView, JobShardView, JobSummary, JobView
 
 
 def jobs_of_shard(
@@ -78,6 +77,9 @@ def _record_view(record: JobRecord) -> JobView:
         next_run=timestamp(record.next_ms),
         last_error=record.error or None,
         last_error_at=_time_if_set(record.error_ms),
+        state=None,
+        running_s=None,
+        late_s=None,
     )
 
 

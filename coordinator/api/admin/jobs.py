@@ -21,13 +21,12 @@ from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.http.query import boolean, idempotency_key
 from coordinator.api.http.slices import collect_in_slices
-from coordinator.api.schemas.jobs import JobList, JobShards
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.jobs import JobState, JobStatus, JobTotals, job_statuses
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import REQUESTS_MAX, Run
 from coordinator.core.tracking.jobs import JobTracker
-from shard_coordinator.views import JobRunView
+from shard_coordinator.views import JobList, JobRunView, JobShards
 
 routes: Final = RouteTable()
 

@@ -22,15 +22,7 @@ from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http.problems import ApiError, invalid
-from coordinator.api.schemas.plans import (
-    SIMULATED_EXECUTORS_MAX,
-    CapacityResponse,
-    CapacityRow,
-    DecisionResponse,
-    PlanResponse,
-    WhatIfRequest,
-    WhatIfResponse,
-)
+from coordinator.api.schemas.plans import SIMULATED_EXECUTORS_MAX, DecisionResponse, WhatIfRequest
 from coordinator.config.policy import PolicyFields, contradictions, merged
 from coordinator.core.balancing.decisions.capacity import simulation_options, update_capacity
 from coordinator.core.balancing.decisions.decide import decide, read_facts
@@ -68,7 +60,14 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.capacity import has_known_capacities, is_saturated
 from coordinator.core.tracking.in_flight import has_balancing_moves
 from coordinator.leader.plan_worker import WORK_MAX, run_cooperatively
-from shard_coordinator.views import HistoryView, ZoneLossView
+from shard_coordinator.views import (
+    CapacityRow,
+    CapacityView,
+    HistoryView,
+    PlanView,
+    WhatIfView,
+    ZoneLossView,
+)
 
 routes: Final = RouteTable()
 
@@ -95,7 +94,7 @@ _SIZES: Final = Parameter(
 _simulation = partial(routes.read, leader=LeaderForwarding.REQUIRED, errors=("rate_limited",))
 
 
-@_simulation(f"{NS}/balance/plan", "outlook.plan", PlanResponse, parameters=(_LEVEL,))
+@_simulation(f"{NS}/balance/plan", "outlook.plan", PlanView, parameters=(_LEVEL,))
 async def show_plan(ctx: RequestContext[None]) -> web.Response:
     """Preview the next balancing pass."""
     namespace, soft = leader_view(ctx)
@@ -137,7 +136,7 @@ async def show_plan(ctx: RequestContext[None]) -> web.Response:
 @_simulation(
     f"{NS}/balance/what-if",
     "outlook.what_if",
-    WhatIfResponse,
+    WhatIfView,
     method="POST",
     extra_timeout_s=SIMULATION_TIMEOUT_S,
 )
@@ -171,7 +170,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
     facts = read_facts(soft, inputs, now)
     is_due = bool(decide(namespace, soft, now, ctx.app.clock.wall_ms(), facts).urgent)
 
-    def simulate() -> WhatIfResponse:
+    def simulate() -> WhatIfView:
         settled = _at_rest(current, waiting)
         changed = without_executors(settled, removed)
         if body.executors is not None:
@@ -190,7 +189,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
         budget = MoveBudget(balancer.move_budget_ratio, balancer.budget_window_s, 0.0)
         uncapped = 0 if balancer.budget_caps_all else urgent_moves
         capped, allowance = len(result.plan.moves) - uncapped, budget.allowance(current.shards)
-        return WhatIfResponse(
+        return WhatIfView(
             executors=result.executors,
             owed=required,
             unplaced=changed.unplaced,
@@ -207,7 +206,7 @@ async def simulate_fleet(ctx: RequestContext[WhatIfRequest]) -> web.Response:
 @_simulation(
     f"{NS}/balance/capacity",
     "outlook.capacity",
-    CapacityResponse,
+    CapacityView,
     parameters=(_SIZES,),
     extra_timeout_s=SIMULATION_TIMEOUT_S,
 )
@@ -237,7 +236,7 @@ async def estimate_capacity(ctx: RequestContext[None]) -> web.Response:
         name for name in sorted(namespace.executors) if is_saturated(namespace, soft, name)
     ]
     fair_share = scenario.load / len(capacities) if capacities else 0.0
-    response = CapacityResponse(
+    response = CapacityView(
         demand=scenario.load,
         executors=len(capacities),
         capacity=sum(capacities),

@@ -9,22 +9,22 @@ from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import NS
 from coordinator.api.dispatch.route import LeaderForwarding
-from coordinator.api.schemas.pools import PoolsResponse, PoolView
 from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.queries.pools import pool_statuses
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
 from coordinator.core.tracking.soft_state import SoftState
+from shard_coordinator.views import PoolsPage, PoolView
 
 routes: Final = RouteTable()
 
 
-@routes.read(f"{NS}/pools", "pools.list_all", PoolsResponse, leader=LeaderForwarding.REQUIRED)
+@routes.read(f"{NS}/pools", "pools.list_all", PoolsPage, leader=LeaderForwarding.REQUIRED)
 async def list_pools(ctx: RequestContext[None]) -> web.Response:
     """List the pools, with their waiting shards."""
     namespace, soft = leader_view(ctx)
     pools = pool_views(namespace, soft, ctx.app.clock.monotonic())
-    return ctx.respond_read(PoolsResponse(has_limits=namespace.has_limits, pools=pools), namespace)
+    return ctx.respond_read(PoolsPage(has_limits=namespace.has_limits, pools=pools), namespace)
 
 
 def pool_views(namespace: NamespaceState, soft: SoftState, now: float) -> list[PoolView]:

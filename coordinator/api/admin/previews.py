@@ -8,13 +8,13 @@ from coordinator.api.admin.drain_checks import check_headroom
 from coordinator.api.admin.leader_state import leader_view, run_simulation
 from coordinator.api.admin.submit import PredictedEffect
 from coordinator.api.dispatch.context import RequestContext
-from coordinator.api.schemas.actions import HeadroomView
 from coordinator.core.model.actions import Target
 from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.planner import Scenario
 from coordinator.core.planner.whatif import without_executors, without_temporary_holds
 from coordinator.core.queries.headroom import headroom_without
 from coordinator.core.tracking.capacity import has_known_capacities, has_known_capacity
+from shard_coordinator.views import RoomView
 
 
 async def preview_checked_drain(ctx: RequestContext[Any], target: Target) -> PredictedEffect:
@@ -32,7 +32,7 @@ async def preview_drain(ctx: RequestContext[Any], drained: Collection[str]) -> P
     before = without_temporary_holds(Scenario(inputs.executors, inputs.holdings))
     after = await run_simulation(ctx, lambda: without_executors(before, drained))
     hottest_after, hottest_executor = _find_hottest(after)
-    remaining = HeadroomView(
+    remaining = RoomView(
         executors=headroom.executors,
         capacity=headroom.capacity,
         has_capacity=has_known_capacities(namespace, soft),

@@ -23,7 +23,7 @@ from coordinator.api.dispatch.route import LeaderForwarding, Parameter
 from coordinator.api.http import page_tokens
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import optional_instant_ms
-from coordinator.api.schemas.shards import ShardErrorView, ShardsResponse, ShardView
+from coordinator.api.schemas.shards import ShardsResponse, ShardView
 from coordinator.core.model.ownership_history import OwnerAtTime
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
@@ -31,7 +31,7 @@ from coordinator.core.queries.failures import error_pattern, last_error, shown_n
 from coordinator.core.queries.shard_health import Health, health_of
 from coordinator.core.queries.status import shard_stats
 from coordinator.core.tracking.soft_state import SoftState
-from shard_coordinator.views import NotThere, ShardThen, Strike
+from shard_coordinator.views import NotThere, ShardErrorView, ShardThen, Strike
 
 routes: Final = RouteTable()
 NO_SHARD: Final = ("shard_not_found",)

@@ -11,7 +11,7 @@ from aiohttp import web
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.http.query import boolean, idempotency_key
-from coordinator.api.schemas.actions import DryRunResponse, HeadroomView
+from coordinator.api.schemas.actions import DryRunResponse
 from coordinator.core.commands import (
     Applied,
     Command,
@@ -23,6 +23,7 @@ from coordinator.core.commands import (
     StartCordon,
     StartDrain,
 )
+from shard_coordinator.views import RoomView
 
 _QUOTA_ADVICE: Final[dict[type, str]] = {
     StartDrain: "finished ones count too: find them with `shardctl drain list`, end each with"
@@ -54,7 +55,7 @@ class PredictedEffect(TypedDict, total=False):
     creates: bool
     shards: int
     moved_load: float
-    room: HeadroomView
+    room: RoomView
     target_before: float
     target_after: float
 

@@ -17,12 +17,7 @@ from coordinator.api.http.pacer import FREE_ROWS
 from coordinator.api.http.problems import ApiError, invalid, refused
 from coordinator.api.http.query import boolean, parse_seconds
 from coordinator.api.http.routing_cache import EncodedTable, RoutingCacheKey, accepts_gzip
-from coordinator.api.schemas.data_plane import (
-    MissingOwner,
-    OwnerResponse,
-    OwnersRequest,
-    OwnersResponse,
-)
+from coordinator.api.schemas.data_plane import MissingOwner, OwnersRequest, OwnersResponse
 from coordinator.core.commands import Reason, Refused
 from coordinator.core.model.shard import Fate, Shard, ShardState, key_error
 from coordinator.core.model.types import NamespaceKind
@@ -30,7 +25,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
 from coordinator.core.state.routing import is_routable
 from coordinator.store.watches import ROUTES
-from shard_coordinator.wire.protocol import DepartedAnswer, NextOwner
+from shard_coordinator.wire.protocol import DepartedAnswer, NextOwner, OwnerAnswer
 
 OWNER_WAIT_S: Final = 2.0
 """How long a lookup waits for a shard to be assigned, which normally takes milliseconds."""
@@ -60,7 +55,7 @@ def owner(ctx: BaseContext) -> Result:
     return Reply(_owner_response(ctx.app, namespace, shard), namespace)
 
 
-def _owner_response(app: AppContext, namespace: NamespaceState, shard: Shard) -> OwnerResponse:
+def _owner_response(app: AppContext, namespace: NamespaceState, shard: Shard) -> OwnerAnswer:
     record = None if shard.executor is None else namespace.executors.get(shard.executor)
     if record is None:
         detail = f"shard {shard.key!r} has no owner at the moment"
@@ -73,7 +68,7 @@ def _owner_response(app: AppContext, namespace: NamespaceState, shard: Shard) ->
     next_owner = None
     if target is not None:
         next_owner = NextOwner(executor=target.id, address=target.profile.address)
-    return OwnerResponse(
+    return OwnerAnswer(
         namespace=namespace.info.name,
         key=shard.key,
         executor=record.id,
@@ -117,7 +112,7 @@ async def _wait_for_owner(ctx: RequestContext[Any]) -> web.Response:
 
 def _owner_after_wait(
     app: AppContext, namespace: NamespaceState, key: str, refusal: Refused | None, *, create: bool
-) -> OwnerResponse:
+) -> OwnerAnswer:
     """Return the shard's owner, or raise the reason why it has none."""
     if refusal is not None:
         is_full = refusal.reason is Reason.QUOTA_EXCEEDED
@@ -154,7 +149,7 @@ async def owners(ctx: RequestContext[OwnersRequest]) -> web.Response:
             namespace.info.name, keys, create=create, timeout_s=OWNERS_WAIT_S
         )
     namespace = ctx.ready_namespace()
-    found: list[OwnerResponse] = []
+    found: list[OwnerAnswer] = []
     for key in keys:
         try:
             found.append(_owner_after_wait(app, namespace, key, refusals.get(key), create=create))

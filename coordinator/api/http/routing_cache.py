@@ -17,13 +17,12 @@ from typing import Final, NamedTuple
 
 from coordinator.api.http.encoding import JSON, MSGPACK, ChunkedEncoder, encode
 from coordinator.api.http.pacer import ResponsePacer, size_class
-from coordinator.api.schemas.data_plane import RoutingResponse
 from coordinator.core.model.types import Executor
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.routing import DeltaSlices, RoutingRows, changes_after, snapshot_slices
 from coordinator.core.state_machine import NAMESPACES_MAX
 from shard_coordinator._support.tasks import shielded
-from shard_coordinator.wire.protocol import RoutedExecutor
+from shard_coordinator.wire.protocol import RoutedExecutor, RoutingAnswer
 
 COMPRESS_FROM_BYTES: Final = 1024
 """Only bodies above this size are compressed. For smaller ones it saves less than a packet."""
@@ -242,7 +241,7 @@ async def _encode_in_slices(
         entries = namespace.ring.entries_since(variant.after)
         slices = DeltaSlices(namespace, entries, SLICE_SHARDS)
         named = set(chain.from_iterable(map(attrgetter("executors"), entries)))
-    response = RoutingResponse(
+    response = RoutingAnswer(
         kind="snapshot" if variant.after is None else "delta",
         cursor=cursor,
         executors={},
@@ -267,9 +266,9 @@ async def _encode_in_slices(
     return owners.finish(response, "owners")
 
 
-def _build_response(namespace: NamespaceState, cursor: str, after: int | None) -> RoutingResponse:
+def _build_response(namespace: NamespaceState, cursor: str, after: int | None) -> RoutingAnswer:
     table = changes_after(namespace, after)
-    return RoutingResponse(
+    return RoutingAnswer(
         kind="snapshot" if table.is_snapshot else "delta",
         cursor=cursor,
         executors={
@@ -279,7 +278,7 @@ def _build_response(namespace: NamespaceState, cursor: str, after: int | None) -
         owners=table.owners,
         moving=table.moving,
         parked=[*table.parked],
-        park_causes=table.parked,
+        park_causes={**table.parked},
         removed=table.removed,
     )
 

@@ -11,19 +11,24 @@ from typing import Any, Final, get_args, get_type_hints
 
 import msgspec
 
-from coordinator.api.openapi.kit_records import ENUMERATIONS, is_kit_record, require_every_field
+from coordinator.api.openapi.kit_records import SENT_TYPES, is_kit_record, require_sent_fields
 from coordinator.config.policy import POLICY_DESCRIPTIONS
 
 _PUBLISHED_NAMES: Final = {
+    "CapacityView": "CapacityAnswer",
     "CordonRequest": "OrderRequest",
     "EpochFloor": "EpochFloorAnswer",
+    "EventsPage": "EventsAnswer",
     "ExecutorView": "ExecutorRecord",
     "FieldProblem": "FieldError",
-    "HeadroomView": "RoomView",
     "HistoryView": "HistoryAnswer",
+    "HoldsPage": "HoldsAnswer",
     "ParkRequest": "ReasonRequest",
     "PlanExecutorView": "SeatView",
+    "PlanView": "PlanAnswer",
+    "PoolsPage": "PoolsAnswer",
     "Strike": "StrikeView",
+    "WhatIfView": "WhatIfAnswer",
 }
 """Schema names that differ from their class names. Generated clients name their types after the
 schemas, so a renamed class must be listed here."""
@@ -61,16 +66,16 @@ def request_schema(body: type) -> dict[str, Any]:
 
 def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
     """Return the schemas of the given bodies and their nested types, by published name."""
-    types = [*ENUMERATIONS.values(), *requests, *responses]
+    types = [*SENT_TYPES.values(), *requests, *responses]
     references, schemas = msgspec.json.schema_components(types, ref_template="{name}")
-    for (record, field), values in zip(ENUMERATIONS, references, strict=False):
-        schemas[record.__name__]["properties"][field] = values
+    for (record, field), sent in zip(SENT_TYPES, references, strict=False):
+        schemas[record.__name__]["properties"][field] = sent
     request_records = set(_nested_records(requests))
     for record in request_records.union(_nested_records(responses)):
         properties = schemas[record.__name__]["properties"]
         descriptions = _field_descriptions(record)
         if is_kit_record(record):
-            require_every_field(schemas[record.__name__])
+            require_sent_fields(record, schemas[record.__name__])
         if record in request_records:
             for name in properties.keys() - schemas[record.__name__].get("required", ()):
                 properties[name] = _allow_null(properties[name])

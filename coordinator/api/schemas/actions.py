@@ -4,6 +4,8 @@ from typing import Annotated
 
 from msgspec import Meta, Struct
 
+from shard_coordinator.views import RoomView
+
 Reason = Annotated[
     str, Meta(max_length=1024, description="Why you are doing this. Stored in the event log.")
 ]
@@ -16,23 +18,6 @@ class ReasonRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     reason: Reason = ""
 
 
-class HeadroomView(Struct, frozen=True, kw_only=True):
-    """The state of the remaining executors after others are emptied."""
-
-    executors: int  #: Number of remaining executors that accept shards.
-    capacity: float  #: Their total capacity.
-    has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
-    mean_before: float  #: Current mean utilisation, including the executors to be emptied.
-    mean_after: float  #: Mean utilisation of the remaining executors.
-    hottest_before: float  #: Current highest utilisation.
-    hottest_after: float  #: Highest utilisation afterwards. Later balancing may lower it.
-    hottest_executor: str | None  #: The busiest executor afterwards; null if none remains.
-    mark: float | None
-    """Highest `mean_after` allowed without `force`; null without capacities or a `high_mark`."""
-    pinned: int  #: Number of shards that stay until they are unpinned.
-    unplaced: int  #: Number of shards that no executor could take.
-
-
 class DryRunResponse(Struct, frozen=True, kw_only=True):
     """The action is valid and would be applied. Nothing was changed."""
 
@@ -42,6 +27,6 @@ class DryRunResponse(Struct, frozen=True, kw_only=True):
     creates: bool  #: Whether the action would create something new.
     shards: int | None  #: Number of affected shards, if known.
     moved_load: float | None = None  #: Load of the shards that would move, in capacity units.
-    room: HeadroomView | None = None  #: The remaining executors, for a drain or an eviction.
+    room: RoomView | None = None  #: The remaining executors, for a drain or an eviction.
     target_before: float | None = None  #: Utilisation of the target before a move or pin.
     target_after: float | None = None  #: Utilisation of the target after a move or pin.

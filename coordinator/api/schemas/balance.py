@@ -6,8 +6,7 @@ from msgspec import Struct
 
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.core.model.policy import BalancerMode
-from coordinator.core.queries.conditions.model import Severity
-from shard_coordinator.views import DominantShard, PauseView, PlannedMove
+from shard_coordinator.views import DominantShard, ExecutorShare, HoldView, PauseView, PlannedMove
 
 
 class PauseRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -15,18 +14,6 @@ class PauseRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     reason: Reason = ""
     expires_in_s: Lifetime | None = None  #: Resume after this many seconds.
-
-
-class ExecutorShare(Struct, frozen=True, kw_only=True):
-    """One executor's share of the load."""
-
-    executor: str  #: Executor name.
-    load: float  #: Total smoothed load of its shards.
-    share: float  #: Its fraction of the namespace's load, from 0 to 1.
-    utilisation: float  #: Load divided by capacity, as a mean over `balancer.smoothing_horizon_s`.
-    has_capacity: bool  #: False if capacity is undeclared. Utilisation then equals load.
-    shards: int  #: Number of shards it owns.
-    next_shards: int  #: Number of shards in `load`, where a moving one counts at its next owner.
 
 
 class PassView(Struct, frozen=True, kw_only=True):
@@ -41,27 +28,6 @@ class PassView(Struct, frozen=True, kw_only=True):
     reported as `saturated`."""
     spread_before: float | None  #: Spread before the moves; null if the pass was skipped.
     spread_after: float | None  #: Predicted spread after the moves.
-
-
-class HoldView(Struct, frozen=True, kw_only=True):
-    """A fault, or a condition that delays failover, assignment or balancing."""
-
-    namespace: str  #: Namespace name.
-    kind: str  #: The condition, such as `failing`. The operations reference lists them.
-    reason: str  #: Machine-readable cause.
-    message: str  #: Explanation of the hold.
-    remedy: str  #: The setting or command that ends it.
-    needs_attention: bool  #: False if it is brief, harmless, or an operator's choice.
-    severity: Severity
-    """`shardctl cluster check` omits `info`, prints a `notice`, and fails for a `warning`. With
-    `--for-restart`, it fails only for `blocking`."""
-    retry_in_s: float | None  #: Seconds until the leader acts by itself, if that is scheduled.
-
-
-class HoldsResponse(Struct, frozen=True, kw_only=True):
-    """A list of holds."""
-
-    holds: list[HoldView]  #: The holds of every namespace that the caller may see.
 
 
 class BalanceResponse(Struct, frozen=True, kw_only=True):

@@ -2,11 +2,9 @@
 
 from msgspec import UNSET, Struct, UnsetType
 
-from coordinator.api.schemas.balance import HoldView
 from coordinator.api.schemas.data_plane import SchedulingStatus
-from coordinator.api.schemas.pools import PoolView
 from coordinator.core.model.policy import BalancerMode
-from shard_coordinator.views import PauseView, TrafficView
+from shard_coordinator.views import HoldView, PauseView, PoolView, TrafficView
 
 Cell = tuple[str, float, str]
 

@@ -11,8 +11,7 @@ from coordinator.core.model.reports import (
     IncarnationId,
     ShardKey,
 )
-from coordinator.core.model.shard import ParkCause
-from shard_coordinator.wire.protocol import NextOwner, RoutedExecutor
+from shard_coordinator.wire.protocol import OwnerAnswer
 
 ExecutorName = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}$(?!\n)")]
 SchedulingStatus = Literal["active", "cordoned", "draining", "drained"]
@@ -193,20 +192,6 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     repeat_failed_stops: bool | UnsetType = UNSET  #: Never sent. Generated clients may name it.
 
 
-class OwnerResponse(Struct, frozen=True, kw_only=True):
-    """The owner of a shard."""
-
-    namespace: str  #: Namespace name.
-    key: str  #: Shard key.
-    executor: str  #: The owner's name.
-    address: str  #: Where to reach the owner.
-    host: str  #: The owner's host.
-    epoch: int  #: The fencing token. It increases each time the shard is assigned.
-    state: Literal["owned", "preparing", "releasing"]  #: `owned`, or the stage of a handoff.
-    next: NextOwner | None  #: The next owner, during a handoff.
-    cursor: str  #: The revision that was read.
-
-
 class OwnersRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Several shards to look up."""
 
@@ -229,18 +214,5 @@ class MissingOwner(Struct, frozen=True, kw_only=True):
 class OwnersResponse(Struct, frozen=True, kw_only=True):
     """The owners of several shards. Each key is in one of the two lists."""
 
-    owners: list[OwnerResponse]  #: The shards that have an owner, or got one within 0.1 s.
+    owners: list[OwnerAnswer]  #: The shards that have an owner, or got one within 0.1 s.
     missing: list[MissingOwner]  #: The other shards, each with the reason.
-
-
-class RoutingResponse(Struct, frozen=True, kw_only=True):
-    """The routing table, or its changes since a cursor."""
-
-    kind: Literal["snapshot", "delta"]  #: A snapshot replaces the table; a delta updates it.
-    cursor: str  #: Pass this as `after` in the next poll.
-    executors: dict[str, RoutedExecutor]  #: Executors by name.
-    owners: dict[str, tuple[str, int]]  #: `[executor, epoch]` by shard key.
-    moving: dict[str, str]  #: The next owner of each shard in handoff.
-    parked: list[str]  #: Keys of parked shards.
-    park_causes: dict[str, ParkCause]  #: Who has parked each of those.
-    removed: list[str]  #: In a delta, the keys that no longer have an owner.

@@ -7,11 +7,10 @@ from msgspec import UNSET, Struct, UnsetType
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.core.model.reports import IncarnationId, ProcessSignals
-from coordinator.core.queries.drains import Result
 from shard_coordinator.views import (
     AwaitedWork,
-    BlockedShard,
     CordonView,
+    DrainView,
     ReturningExecutor,
     TrafficView,
 )
@@ -97,42 +96,6 @@ class ExecutorsResponse(Struct, frozen=True, kw_only=True):
 
 
 DrainState = Literal["draining", "blocked", "drained"]
-
-
-class DrainView(Struct, frozen=True, kw_only=True):
-    """A drain and its progress."""
-
-    id: str  #: Drain ID.
-    target: str  #: `executor/NAME`, `host/NAME` or `zone/NAME`.
-    reason: str  #: The operator's reason.
-    by: str  #: Who started the drain.
-    since: str  #: When the drain started.
-    until: str | None  #: When it expires; null if it does not.
-    finished_at: str | None  #: When the target first became empty.
-    state: DrainState
-    """`blocked`: no remaining shard can move. `drained`: every shard has been released, and the
-    work that belongs to no shard has ended."""
-    result: Result
-    """`ok`: it is drained, no state was lost, and the moved shards run. `lost`, `failing` or
-    `starting`: it is drained, and that count is the first above 0. `pending`: it is not drained, or
-    no leader has the executors' reports. `unknown`: it began before an upgrade.
-    `restored`: like `ok`, but what it did before a restore is not known."""
-    shards_left: int  #: Number of shards still on the target.
-    shards_moved: int  #: Number of shards moved so far.
-    shards_lost: int  #: Number of shards that did not stop cleanly, so their state may be lost.
-    shards_starting: int  #: Number of moved shards that no regular heartbeat has confirmed to run.
-    starting: list[str]  #: The keys of up to 10 of the shards in `shards_starting`.
-    shards_failing: int
-    """Number of moved shards that fail now, or have no responsive owner. A task or job that failed
-    before its move does not count."""
-    shards_failed_once: int  #: Number of moved shards whose single failure does not count.
-    backed_off: list[str]  #: Up to 10 other executors that are backed off or cut off.
-    blocked: list[BlockedShard]  #: Up to 100 shards that cannot move.
-    shards_waiting: int  #: Number of shards whose move waits for running work.
-    waiting: list[AwaitedWork]  #: The work that it waits for: the 10 oldest. Needs a leader.
-    warnings: list[str]
-    """Why `drained` may not be the intended result, such as a host without executors, failed stops
-    or failing shards. A script should check that this is empty."""
 
 
 class NamespaceUse(Struct, frozen=True, kw_only=True):

@@ -4,8 +4,8 @@ from typing import Literal
 
 from msgspec import Struct
 
-from coordinator.api.schemas.executors import DrainView
 from coordinator.core.queries.drains import Result
+from shard_coordinator.views import DrainView
 
 HostState = Literal["active", "blocked", "draining", "drained"]
 

@@ -6,7 +6,6 @@ from msgspec import Meta, Struct, structs
 
 from coordinator.core.model.jobs import JOBS_MAX, JobRecord
 from coordinator.core.model.reports import IncarnationId, JobName, Measurement, ShardKey, ShortText
-from coordinator.core.queries.jobs import JobState
 from coordinator.core.tracking.job_runs import RunState
 
 _BATCH: Final = Meta(max_length=500)
@@ -75,54 +74,3 @@ class JobsResponse(Struct, frozen=True, kw_only=True):
     interval_s: float  #: The least time between requests for which no start or stop waits.
     records: list[JobProgress]  #: The records of the shards in `read`, after the writes.
     runs: list[RequestedRun] = []  #: Requested runs, offered to the owner of their shards.
-
-
-class JobView(Struct, frozen=True, kw_only=True):
-    """A scheduled job of a shard, as its owners have reported it."""
-
-    name: str  #: The job's name.
-    last_run: str | None  #: When its last successful run began.
-    last_due: str | None  #: When that run was due.
-    duration_s: float | None  #: How long that run took.
-    next_run: str
-    """The next due time. It is in the past while that run is under way or is retried, and in the
-    year 9999 if the job is off."""
-    last_error: str | None  #: The last error, even if a run has succeeded since.
-    last_error_at: str | None  #: When it happened.
-    state: JobState | None = None  #: Null without a leader, or if the owner lacks the job.
-    running_s: float | None = None  #: The age of the run that is under way.
-    late_s: float | None = None  #: How long a late run has waited.
-
-
-class JobShardView(JobView, frozen=True, kw_only=True):
-    """A scheduled job of a shard, with that shard's key and owner."""
-
-    key: str  #: Shard key.
-    executor: str | None  #: The shard's owner.
-
-
-class JobShards(Struct, frozen=True, kw_only=True):
-    """The shards of one job."""
-
-    shards: list[JobShardView]  #: Failing shards first, then late and running ones.
-    total: int  #: The number of matching shards, including those beyond `limit`.
-
-
-class JobSummary(Struct, frozen=True, kw_only=True):
-    """A scheduled job, with counts of its shards."""
-
-    name: str  #: The job's name.
-    schedule: str | None  #: A description for people. Null if no executor reports one.
-    shards: int  #: Its shards, except those that are parked or for which it is off.
-    running: int  #: Shards with a run under way. They may also be late or failing.
-    late: int  #: Shards that are not failing, and whose run has waited for 10 s or more.
-    failing: int  #: Shards without a successful run since their last error.
-    longest_run: JobShardView | None  #: The shard with the oldest run that is under way.
-    longest_wait: JobShardView | None  #: The late shard whose run has waited longest.
-    last_failure: JobShardView | None  #: The failing shard with the latest error.
-
-
-class JobList(Struct, frozen=True, kw_only=True):
-    """The scheduled jobs of a namespace."""
-
-    jobs: list[JobSummary]  #: Sorted by name.

@@ -6,11 +6,17 @@ from msgspec import UNSET, Meta, Struct, UnsetType
 
 from coordinator.api.schemas.actions import Lifetime, Reason
 from coordinator.api.schemas.data_plane import ExecutorName
-from coordinator.api.schemas.events import EventView
-from coordinator.api.schemas.jobs import JobView
 from coordinator.core.model.shard import ShardState
 from coordinator.core.queries.shard_health import Health
-from shard_coordinator.views import AwaitedWork, NotThere, ShardThen, Strike
+from shard_coordinator.views import (
+    AwaitedWork,
+    EventView,
+    JobView,
+    NotThere,
+    ShardErrorView,
+    ShardThen,
+    Strike,
+)
 
 
 class PinRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -43,15 +49,6 @@ class DeclareRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
 
     keys: Annotated[list[str], Meta(min_length=1, max_length=100_000)]
     """Shard keys. The request body is also limited to 1 MiB."""
-
-
-class ShardErrorView(Struct, frozen=True, kw_only=True):
-    """The error of a failed start or task."""
-
-    error: str  #: The executor's message, up to 256 characters.
-    pattern: str  #: The message without the shard's key and other identifiers, to group errors by.
-    executor: str  #: Where it happened.
-    at: str  #: When it happened.
 
 
 class ShardView(Struct, frozen=True, kw_only=True):
