@@ -91,19 +91,20 @@ class AlarmView(Struct, frozen=True):
 
 
 class NamespaceView(Struct, frozen=True):
-    """A namespace with its policy and size."""
+    """A namespace. For a conditional update, pass `policy_version` as `if_match`."""
 
-    namespace: str
-    kind: str = "open"
-    shard_count: int | None = None
-    policy: Policy = Policy()
-    policy_version: int = 0  # pass as `if_match` for a conditional update
-    executors: int = 0
-    shards: int = 0
-    recovering: bool = False  # assignment waits while executors report the shards they hold
-    cursor: str = ""
-    created_at: str = ""
-    alarms: list[AlarmView] = []
+    namespace: str  #: Namespace name.
+    kind: str = "open"  #: `fixed` has the shards 0 to n-1; `open` creates shards on demand.
+    shard_count: int | None = None  #: Size of a fixed namespace; null for an open one.
+    policy: Policy = Policy()  #: The current policy.
+    policy_version: int = 0  #: Increases with each policy change. Also sent as the ETag.
+    executors: int = 0  #: Number of registered executors.
+    shards: int = 0  #: Number of shards.
+    recovering: bool = False
+    """Assignment is paused while executors report the shards they already hold."""
+    cursor: str = ""  #: The namespace's current revision.
+    created_at: str = ""  #: When the namespace was created.
+    alarms: list[AlarmView] = []  #: Active alarms.
 
 
 class NamespacesPage(Struct, frozen=True):
@@ -156,46 +157,56 @@ class TrafficView(Struct, frozen=True):
 class ExecutorView(Struct, frozen=True):
     """An executor's status. Fields that only the leader tracks may be None."""
 
-    executor: str
-    status: str = "active"
-    host: str = ""
-    address: str = ""
-    zone: str = ""
-    version: str = ""
-    capacity: float = 1.0
-    load: float | None = None  # sum of its shards' smoothed loads, in the unit of `capacity`
-    utilisation: float | None = None  # a mean over time; None if no capacity is declared
-    shards: int = 0
-    releasing: int = 0  # shards that it has been asked to stop
-    heartbeat_age_s: float | None = None
-    incarnation: str = ""
-    labels: dict[str, str] = {}
-    process: ProcessSignals | None = None
-    joined_at: str = ""
-    drain: str | None = None  # ID of the drain that applies to it
-    cordon: CordonView | None = None
-    leaving: bool = False
-    back_within_s: float | None = None  # how long its shards are reserved after it leaves
+    executor: str  #: Executor name.
+    status: str = "active"  #: Only `active` executors receive new shards.
+    host: str = ""  #: The machine it runs on.
+    address: str = ""  #: Where routers reach it.
+    zone: str = ""  #: Its reported zone.
+    version: str = ""  #: Its reported software version.
+    capacity: float = 1.0  #: The load it can carry; 1 if undeclared.
+    load: float | None = None  #: Its shards' load, as a mean over `balancer.smoothing_horizon_s`.
+    utilisation: float | None = None
+    """That mean divided by capacity; null if capacity is undeclared."""
+    shards: int = 0  #: Number of shards it owns.
+    releasing: int = 0  #: Number of shards it has been asked to stop.
+    heartbeat_age_s: float | None = None  #: Seconds since its last heartbeat.
+    incarnation: str = ""  #: ID of the executor's current run.
+    labels: dict[str, str] = {}  #: Its reported labels.
+    process: ProcessSignals | None = None  #: Its last reported saturation signals.
+    joined_at: str = ""  #: When it registered.
+    drain: str | None = None  #: ID of the drain on it or its host.
+    cordon: CordonView | None = None  #: The cordon on it or its host.
+    leaving: bool = False  #: Whether it is shutting down.
+    back_within_s: float | None = None
+    """Seconds its shards will stay reserved, if it is restarting."""
     evicted: bool = False
-    warning: str = ""  # a risk of the requested action
-    silent: bool | None = None  # no heartbeat for half a lease
-    backed_off: str | None = None  # why it gets no shards: failed_starts or crashes
-    pool: str = "default"
-    max_shards: int | None = None
-    max_memory: int | None = None
-    memory: int = 0
-    waiting: list[AwaitedWork] = []  # what its moves and its drain wait for: the 10 oldest
-    cut_off: bool | None = None  # it gets no shards because of its links, store or health check
-    traffic: TrafficView | None = None  # of a web worker
-    starting: int | None = None  # shards that it has not started yet
-    failing: int | None = None  # shards whose task is failing
-    restarts: int = 0  # processes of this name that ended without leaving, in the last 24 hours
-    restarted_at: str | None = None
-    problem: str = ""  # a warning that the executor itself reports
-    recent_load: float | None = None  # in its last few heartbeats
-    recent_utilisation: float | None = None
-    health_error: str = ""  # the last error of its own health check, while that fails
-    owned_load: float | None = None  # unlike in `load`, a moving shard counts at its present owner
+    """Whether an operator evicted it. Its shards move when its lease expires."""
+    warning: str = ""  #: The risk of a forced eviction, in the response to one.
+    silent: bool | None = None  #: Whether it has sent no heartbeat for half a lease.
+    backed_off: str | None = None
+    """Why it receives no shards for now: `failed_starts` or `crashes`."""
+    pool: str = "default"  #: The pool that its zone and labels select.
+    max_shards: int | None = None  #: Its shard ceiling: the lower of its own and the policy's.
+    max_memory: int | None = None  #: Its memory ceiling: the lower of its own and the policy's.
+    memory: int = 0  #: Total memory of its shards, including incoming ones.
+    waiting: list[AwaitedWork] = []
+    """The work that its moves and its drain wait for: the 10 oldest."""
+    cut_off: bool | None = None
+    """Whether it gets no shards because of its links to workers, its store or its health check."""
+    traffic: TrafficView | None = None  #: Its requests, if it is a web worker.
+    starting: int | None = None  #: How many of them have not started; null if it is silent.
+    failing: int | None = None  #: How many of them have a failing task; null if it is silent.
+    restarts: int = 0
+    """How often, in the last 24 hours, a process of this name ended without leaving."""
+    restarted_at: str | None = None  #: When the last of these ends was noticed.
+    problem: str = ""  #: The `warning` in its last heartbeat; empty if it sent none.
+    recent_load: float | None = None
+    """Load in its last few heartbeats; null if silent or unmeasured."""
+    recent_utilisation: float | None = None  #: Recent load divided by capacity, if both are known.
+    health_error: str = ""  #: The last error of its own health check; empty unless that fails now.
+    owned_load: float | None = None
+    """The mean load of the shards that it owns now. In `load` and `utilisation`, a moving shard
+    already counts at its next owner."""
 
 
 class ReturningExecutor(Struct, frozen=True):
@@ -265,7 +276,7 @@ class DrainView(Struct, frozen=True):
 class DrainsPage(Struct, frozen=True):
     """Drains of a namespace."""
 
-    drains: list[DrainView] = []
+    drains: list[DrainView] = []  #: Active drains, oldest first.
 
 
 class HostView(Struct, frozen=True):
@@ -400,47 +411,59 @@ class JobRunView(Struct, frozen=True):
 class ShardView(Struct, frozen=True):
     """A shard's owner, state and load."""
 
-    key: str
-    executor: str | None = None
-    host: str | None = None
-    epoch: int = 0
-    state: str = "vacant"
-    load: float | None = None
-    pinned: str | None = None
-    pinned_until: str | None = None  # expiry time of the pin
-    pin_reason: str = ""
-    parked: str | None = None  # why it is parked
-    strikes: list[Strike] = []  # oldest first
-    retiring: bool = False
-    overdue: bool = False  # its owner did not stop it in time
-    next: str | None = None
-    next_why: str | None = None
-    cooldown_left_s: float | None = None
-    reserved: str | None = None  # the restarting executor that it is reserved for
-    previous: str | None = None
-    since: str | None = None
-    why: str = ""
+    key: str  #: Shard key.
+    executor: str | None = None  #: The current owner.
+    host: str | None = None  #: The owner's host.
+    epoch: int = 0  #: The fencing token. It increases each time the shard is assigned.
+    state: str = "vacant"  #: Assignment state.
+    load: float | None = None  #: Smoothed load; null if unmeasured or the cluster has no leader.
+    pinned: str | None = None  #: The executor that the shard is pinned to.
+    pinned_until: str | None = None  #: When the pin expires; null if it does not.
+    pin_reason: str = ""  #: The operator's reason for the pin.
+    parked: str | None = None  #: Why the shard is parked; null if it is not.
+    strikes: list[Strike] = []  #: Recent failures, oldest first. Cleared after a healthy period.
+    retiring: bool = False  #: Whether the shard will be deleted once its owner stops it.
+    overdue: bool = False
+    """The owner did not release it in time, so its lease is no longer renewed."""
+    next: str | None = None  #: The next owner, during a handoff.
+    next_why: str | None = None  #: Cause of the handoff in progress.
+    cooldown_left_s: float | None = None  #: Seconds until the balancer may move it again.
+    reserved: str | None = None  #: The restarting executor that it is reserved for.
+    previous: str | None = None  #: The previous owner.
+    since: str | None = None  #: When it was assigned to the current owner.
+    why: str = ""  #: Cause of the last assignment.
     # Only the leader sets the following fields, and only in single-shard responses.
-    why_here: str = ""
-    why_no_move: str = ""
+    why_here: str = ""  #: Explanation of the current assignment.
+    why_no_move: str = ""  #: Why it is not moving, or where it is going.
     why_not_there: list[NotThere] = []
-    decision: str | None = None  # ID of the balancing decision that placed it
-    history: list[EventView] = []  # recent events, newest first
-    then: ShardThen | None = None  # the owner at the requested time
+    """Why it does not move to each of the least busy executors, up to 8."""
+    decision: str | None = None  #: ID of this leader's decision that moved it here.
+    history: list[EventView] = []  #: Its last 10 events, newest first.
+    then: ShardThen | None = None  #: The owner at the time given by the `at` parameter.
     # Every node sets these.
-    pool: str = "default"
+    pool: str = "default"  #: The pool that its key selects.
     memory: int | None = None
-    temporary: bool = False  # whether `idle_shard_ttl_s` applies
+    """Reported memory. It is recorded only if a pool or ceiling is configured."""
+    temporary: bool = False
+    """Whether `idle_shard_ttl_s` applies: it was looked up but never declared."""
     # Only the leader sets these.
-    waiting: AwaitedWork | None = None  # the running work that its move waits for
-    health: str | None = None  # starting, running or failing; None if unknown or not meant to run
-    failures: int = 0  # consecutive failures of its task on the current owner
-    last_error: ShardErrorView | None = None  # it stays after the shard has recovered
-    oldest_job_s: float | None = None  # the age of its oldest work, if its owner reports one
-    child_error: str | None = None  # of a child of its task, while no code has retrieved it
-    jobs: list[JobView] = []  # only in single-shard responses
-    running_s: float | None = None  # how long its task has run since the last of `failures`
-    parked_until: str | None = None  # expiry time of the park; every node sets it
+    waiting: AwaitedWork | None = None  #: The running work that its move waits for.
+    # starting, running or failing
+    health: str | None = None
+    """Whether its work runs. `failing` also covers a shard that waits for another attempt. Null if
+    it is parked or otherwise unassigned, if its owner is silent, and without a leader."""
+    failures: int = 0  #: Consecutive failures of its task on the current owner.
+    last_error: ShardErrorView | None = None
+    """The last error that this leader saw, even if it runs now. It keeps those of 10,000 shards."""
+    oldest_job_s: float | None = None
+    """The age of its oldest job. An owner reports its 100 oldest shards, from an age of 1 s."""
+    child_error: str | None = None
+    """An error in background work, beside which it keeps running. An owner reports up to 32."""
+    jobs: list[JobView] = []  #: Its scheduled jobs, if any. Lists omit them.
+    running_s: float | None = None
+    """How long its task has run since the last of them; null without any."""
+    # Every node sets this.
+    parked_until: str | None = None  #: When the park expires; null if it does not.
 
 
 class ShardsPage(Struct, frozen=True):
@@ -540,33 +563,40 @@ class NodeView(Struct, frozen=True):
 class ClusterView(Struct, frozen=True):
     """The cluster's status, as known to the responding node."""
 
-    cluster_id: str | None = None
-    node: str = ""
-    leader: str | None = None
-    leader_api: str | None = None
-    term: int = 0
-    has_quorum: bool = True
-    leader_contact_age_s: float | None = None
-    commit_index: int = 0
-    applied_index: int = 0
-    storage: str = ""
-    log_entries: int = 0
-    log_bytes: int = 0
-    snapshot_index: int = 0
-    snapshot_bytes: int = 0
-    snapshot_age_s: float | None = None
-    format: int = 0
-    nodes: list[NodeView] = []
-    alarms: list[AlarmView] = []  # the alarms of all namespaces
-    storage_fault: str | None = None
-    missing_namespaces: list[str] = []  # recently requested by executors or routers
-    is_outvoted: bool = False  # a majority of the nodes has another state
-    config_faults: list[str] = []  # refused reloads, and credentials in use that do not work
-    tokens_id: str | None = None  # equal on nodes whose tokens have the same labels
-    has_fast_path: bool = True  # false with an untested aiohttp release
-    config_notes: list[str] = []  # differences between `node.peers` and the members
-    warnings: list[str] = []  # lasting trouble, such as slow commits or failing requests
-    notices: list[str] = []  # what will become a fault, such as a certificate that expires soon
+    cluster_id: str | None = None  #: Cluster ID. It changes if the cluster loses its state.
+    node: str = ""  #: Name of the responding node.
+    leader: str | None = None  #: Name of the leader, if known.
+    leader_api: str | None = None  #: API URL of the leader, if known.
+    term: int = 0  #: The current Raft term.
+    has_quorum: bool = True  #: Whether a majority of the voters is connected and has its state.
+    leader_contact_age_s: float | None = None  #: Seconds since the last contact with the leader.
+    commit_index: int = 0  #: Index of the last committed log entry.
+    applied_index: int = 0  #: Index of the last log entry applied on this node.
+    storage: str = ""  #: Where this node stores its log.
+    log_entries: int = 0  #: Number of entries in the log.
+    log_bytes: int = 0  #: Size of the log.
+    snapshot_index: int = 0  #: Log index of the latest snapshot.
+    snapshot_bytes: int = 0  #: Size of the latest snapshot.
+    snapshot_age_s: float | None = None  #: Seconds since the latest snapshot.
+    format: int = 0  #: The newest log format in use. A format is used only once all nodes read it.
+    nodes: list[NodeView] = []  #: All members, sorted by name.
+    alarms: list[AlarmView] = []  #: Active alarms, sorted by namespace.
+    storage_fault: str | None = None  #: The storage error that keeps this node out of the cluster.
+    missing_namespaces: list[str] = []
+    """Nonexistent namespaces that executors or routers requested here in the last minute."""
+    is_outvoted: bool = False
+    """Whether a majority has another state. If so, this one is not served."""
+    config_faults: list[str] = []
+    """Refused reloads, certificates or tokens that do not work, and members that are too old."""
+    tokens_id: str | None = None  #: A hash of the labels in this node's tokens file, if it has one.
+    has_fast_path: bool = True
+    """False with an untested aiohttp release. Requests then cost more CPU."""
+    config_notes: list[str] = []
+    """How `node.peers`, as of this node's start or latest reload, differs from the members."""
+    warnings: list[str] = []
+    """Trouble that this node has had for a minute, such as slow commits or failing requests."""
+    notices: list[str] = []
+    """What may become a fault: an expiring certificate, a lagging follower."""
 
 
 # Balancing and previews
@@ -596,12 +626,14 @@ class DominantShard(Struct, frozen=True):
 class PassView(Struct, frozen=True):
     """What the last balancing pass did, and why it stopped."""
 
-    at: str = ""
-    moves: int = 0
-    moved_load: float = 0.0
+    at: str = ""  #: When the pass ran.
+    moves: int = 0  #: Number of planned moves.
+    moved_load: float = 0.0  #: Total load of the moved shards.
     stopped: str = ""
-    spread_before: float | None = None
-    spread_after: float | None = None
+    """Why the pass ended or was skipped. While an executor is saturated, the value `level` is
+    reported as `saturated`."""
+    spread_before: float | None = None  #: Spread before the moves; null if the pass was skipped.
+    spread_after: float | None = None  #: Predicted spread after the moves.
 
 
 class PauseView(Struct, frozen=True):
@@ -638,38 +670,46 @@ class HoldsPage(Struct, frozen=True):
 class BalanceView(Struct, frozen=True):
     """The current and the best possible load distribution, and the balancer's status."""
 
-    mode: str = "on"
-    paused: bool = False
-    paused_reason: str = ""
-    pause: PauseView | None = None
-    executors: list[ExecutorShare] = []
-    hottest: float = 0.0
-    hottest_executor: str = ""
-    mean: float = 0.0
-    coldest: float = 0.0
-    coldest_executor: str = ""
-    max_over_mean: float = 0.0
-    spread: float = 0.0
-    best_possible: float = 0.0
-    gap: float = 0.0
-    static_hash: float | None = None
-    static_ring: float | None = None
-    static_hash_hottest: float | None = None
-    dominant: list[DominantShard] = []
-    blocked: str | None = None
-    blocked_why: str | None = None
-    skipped: str | None = None  # why balancing is currently skipped
-    skipped_why: str | None = None
-    saturated: list[str] = []  # executors with more work than their reported load shows
-    last_pass: PassView | None = None
-    in_flight: int = 0
-    unmeasured: int = 0
-    moves: dict[str, int] = {}  # since this leader's term began, by cause
-    by: str = "load"  # or "count"
-    urgent: str | None = None  # what started the urgent rebalance in progress
-    term: int = 0
-    holds: list[HoldView] = []
-    urgent_for: list[str] = []  # the executors that the urgent rebalance has yet to level
+    mode: str = "on"  #: The policy's `balancer.mode`.
+    paused: bool = False  #: Whether an operator has paused the balancer.
+    paused_reason: str = ""  #: The operator's reason for the pause.
+    pause: PauseView | None = None  #: The active pause.
+    executors: list[ExecutorShare] = []  #: Load per executor, highest first.
+    hottest: float = 0.0  #: Highest executor utilisation.
+    hottest_executor: str = ""  #: The executor with the highest utilisation.
+    mean: float = 0.0  #: Mean utilisation.
+    coldest: float = 0.0  #: Lowest executor utilisation.
+    coldest_executor: str = ""  #: The executor with the lowest utilisation.
+    max_over_mean: float = 0.0  #: Highest utilisation divided by the mean.
+    spread: float = 0.0  #: Standard deviation of executor utilisation, divided by the mean.
+    best_possible: float = 0.0  #: Lower bound on the spread of any placement of these shards.
+    gap: float = 0.0  #: `spread` minus `best_possible`.
+    static_hash: float | None = None  #: The spread that `blake2s(key) % n` would give.
+    static_ring: float | None = None  #: The spread of a hash ring with 100 points per executor.
+    static_hash_hottest: float | None = None  #: Highest utilisation under `blake2s(key) % n`.
+    dominant: list[DominantShard] = []  #: Up to 100 shards too heavy to balance, heaviest first.
+    blocked: str | None = None  #: Why the busiest executor cannot shed load, if it needs to.
+    blocked_why: str | None = None  #: Explanation of `blocked`.
+    skipped: str | None = None
+    """Why balancing is suspended, if it is: `recovering`, `off`, `paused`, `no_executors`,
+    `mass_failure`, `suspect_executor` (no heartbeat for half a lease), `mixed_versions` (a deploy),
+    `restarting`, `stale_data`, `listening`, `starts_failing`, `tasks_failing`, `stops_failing` or
+    `store_failing`."""
+    skipped_why: str | None = None  #: Explanation of `skipped`.
+    saturated: list[str] = []
+    """Executors at capacity, or with event loop lag or a lasting backlog."""
+    last_pass: PassView | None = None  #: This leader's latest balancing pass.
+    in_flight: int = 0  #: Number of handoffs in progress.
+    unmeasured: int = 0  #: Number of shards with no reported load.
+    moves: dict[str, int] = {}  #: Number of moves in this leader's term, by cause.
+    # load or count
+    by: str = "load"
+    """What the balancer evens out, and the unit of `last_pass`. All other figures are loads."""
+    urgent: str | None = None
+    """Cause of an urgent rebalance: `fleet_change`, `overload` or `operator`."""
+    term: int = 0  #: The leader's Raft term. A new term resets `urgent` and `moves`.
+    holds: list[HoldView] = []  #: Conditions that delay failover, assignment or balancing.
+    urgent_for: list[str] = []  #: The executors that it is for, and has not finished with.
 
 
 class RoomView(Struct, frozen=True):
@@ -908,9 +948,11 @@ class HistoryView(Struct, frozen=True):
 class DecisionDetails(Struct, frozen=True):
     """A balancing decision with its plan and inputs."""
 
-    decision: DecisionView
-    plan: PlanView = PlanView()
-    left_out: list[str] = []
-    executors: list[dict[str, Any]] | None = None
+    decision: DecisionView  #: Summary of the decision.
+    plan: PlanView = PlanView()  #: The plan that was made.
+    left_out: list[str] = []  #: Shards not moved because their owner changed during planning.
+    executors: list[dict[str, Any]] | None = None  #: The executors given to the planner.
     held: dict[str, str] | None = None
-    replayed: bool | None = None  # whether replaying the inputs reproduced the plan
+    """Up to 1,000 shards that could not move, each with the reason."""
+    replayed: bool | None = None
+    """Whether planning again from the same inputs gives the same plan."""

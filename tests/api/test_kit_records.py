@@ -14,7 +14,7 @@ import pytest
 from msgspec import inspect as shapes
 
 from coordinator.api.http.problems import Problem
-from coordinator.api.openapi.kit_records import SENT_TYPES, is_kit_record
+from coordinator.api.openapi.kit_records import SENT_TYPES, is_kit_record, sent_fields
 from coordinator.api.schemas.actions import DryRunResponse
 from shard_coordinator import views
 from shard_coordinator.wire import protocol, traffic
@@ -183,6 +183,8 @@ def test_a_node_passes_every_field_of_a_shared_record():
         passed = {*fields[: len(call.args)], *(keyword.arg for keyword in call.keywords)}
         if None in passed:  # `**asdict(...)` of a complete record of the base class
             passed = passed - {None} | set(record.__base__.__struct_fields__)
-        assert passed == set(fields), location
+        assert passed >= set(sent_fields(record)), location
         built.add(record)
-    assert built >= {kit for kit, node in RESPONSES if kit is node}, "call the class directly"
+    assert built >= {node for kit, node in RESPONSES if issubclass(node, kit)}, (
+        "call the class directly"
+    )

@@ -119,7 +119,7 @@ def _field_descriptions(record: type) -> dict[str, str]:
         return POLICY_DESCRIPTIONS[record]
     own = _read_field_docs(record.__module__).get(record.__name__, {})
     base = record.__mro__[1]
-    return _field_descriptions(base) | own if base.__module__ == record.__module__ else own
+    return own if base in {msgspec.Struct, object} else _field_descriptions(base) | own
 
 
 @cache
@@ -137,7 +137,7 @@ def _read_field_docs(module: str) -> dict[str, dict[str, str]]:
             match statement, following:
                 case ast.AnnAssign(ast.Name(name)), ast.Expr(ast.Constant(str(text))):
                     fields[name] = " ".join(text.split())
-                case ast.AnnAssign(ast.Name(name), lineno=line), _:
+                case ast.AnnAssign(ast.Name(name), lineno=line), _ if "  #: " in lines[line - 1]:
                     fields[name] = lines[line - 1].partition("  #: ")[2]
     return docs
 

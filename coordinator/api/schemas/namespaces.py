@@ -6,7 +6,7 @@ from coordinator.api.schemas.actions import Reason
 from coordinator.config.policy import PolicyFields
 from coordinator.core.model.policy import Policy, ShardCount
 from coordinator.core.model.types import NamespaceKind
-from shard_coordinator.views import AlarmView
+from shard_coordinator import views
 
 
 class NamespaceRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -24,20 +24,10 @@ class PolicyRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tru
     reason: Reason = ""
 
 
-class NamespaceView(Struct, frozen=True, kw_only=True):
+class NamespaceView(views.NamespaceView, frozen=True, kw_only=True):
     """A namespace."""
 
-    namespace: str  #: Namespace name.
-    kind: NamespaceKind  #: `fixed` has the shards 0 to n-1; `open` creates shards on demand.
-    shard_count: int | None  #: Size of a fixed namespace; null for an open one.
-    policy: Policy  #: The current policy.
-    policy_version: int  #: Increases with each policy change. Also sent as the ETag.
-    executors: int  #: Number of registered executors.
-    shards: int  #: Number of shards.
-    recovering: bool  #: Assignment is paused while executors report the shards they already hold.
-    created_at: str  #: When the namespace was created.
-    cursor: str  #: The namespace's current revision.
-    alarms: list[AlarmView]  #: Active alarms.
+    policy: Policy  # type: ignore[assignment]
 
 
 class NamespacesResponse(Struct, frozen=True, kw_only=True):

@@ -6,7 +6,7 @@ from msgspec import Meta, Struct
 
 from coordinator.api.schemas.data_plane import ExecutorName
 from coordinator.config.policy import BalancerFields
-from shard_coordinator.views import DecisionView, PlanView
+from shard_coordinator import views
 
 SIMULATED_EXECUTORS_MAX: Final = 10_000
 Names = Annotated[list[ExecutorName], Meta(max_length=1_000)]
@@ -40,12 +40,7 @@ class PlanExecutorView(Struct, frozen=True, kw_only=True):
     in_flight: int  #: Number of its handoffs in progress.
 
 
-class DecisionResponse(Struct, frozen=True, kw_only=True):
+class DecisionResponse(views.DecisionDetails, frozen=True, kw_only=True):
     """A decision with its inputs. Input fields are null once the leader has discarded them."""
 
-    decision: DecisionView  #: Summary of the decision.
-    plan: PlanView  #: The plan that was made.
-    left_out: list[str]  #: Shards not moved because their owner changed during planning.
-    executors: list[PlanExecutorView] | None  #: The executors given to the planner.
-    held: dict[str, str] | None  #: Up to 1,000 shards that could not move, each with the reason.
-    replayed: bool | None  #: Whether planning again from the same inputs gives the same plan.
+    executors: list[PlanExecutorView] | None  # type: ignore[assignment]
