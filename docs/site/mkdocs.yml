@@ -119,7 +119,7 @@ nav:
       - blocking: client/shard_coordinator/blocking.py
       - testing: client/shard_coordinator/testing/__init__.py
       - errors: client/shard_coordinator/errors.py
-      - views: client/shard_coordinator/views.py
+      - views: client/shard_coordinator/views/__init__.py
   - Change the code:
       - docs/contributing.md
       - docs/design/overview.md

@@ -4,7 +4,9 @@ Where a node has a record of its own, it is compared with the kit's in the same 
 """
 
 import ast
+import importlib
 import inspect
+import pkgutil
 import sys
 from collections.abc import Iterator
 from typing import get_type_hints
@@ -141,13 +143,32 @@ def test_the_kit_can_decode_every_response(kit: type, node: type):
         assert json_types(sent[name].type) - omitted <= json_types(read[name].type), name
 
 
-def test_every_record_of_the_kit_is_part_of_a_tested_message():
-    declared = {
+def records_declared_in(*modules) -> set[type]:
+    return {
         cls
-        for module in (protocol, traffic, views)
+        for module in modules
         for _, cls in inspect.getmembers(module, inspect.isclass)
         if issubclass(cls, msgspec.Struct) and cls.__module__ == module.__name__
     }
+
+
+VIEWS = records_declared_in(
+    *(
+        importlib.import_module(f"{views.__name__}.{module.name}")
+        for module in pkgutil.iter_modules(views.__path__)
+    )
+)
+
+
+def test_every_view_is_exported():
+    """Users import a view from the package, and so does a pickle of an earlier release."""
+    assert {view.__name__: view for view in VIEWS} == {
+        name: getattr(views, name) for name in views.__all__
+    }
+
+
+def test_every_record_of_the_kit_is_part_of_a_tested_message():
+    declared = VIEWS | records_declared_in(protocol, traffic)
     assert declared == {kit for kit, _ in REQUESTS + RESPONSES}
 
 
