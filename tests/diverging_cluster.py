@@ -118,6 +118,17 @@ class DivergingCluster(MixedVersionCluster):
 
         await until(lambda: all(is_equal(self.comparison(name)) for name in self.nodes))
 
+    async def wait_for_mismatch(self, name):
+        """Wait until a node has found a peer with another hash in a new round."""
+        comparison = self.comparison(name)
+        former = comparison.round
+
+        def has_mismatch():
+            digests = {report.digest for report in comparison.reports.values()}
+            return comparison.round != former and name in comparison.reports and len(digests) > 1
+
+        await until(has_mismatch)
+
     async def run_cluster_check(self):
         """Run `shardctl cluster check`, which reports the problems of a cluster."""
         url = self.settings["n1"].api_url

@@ -183,8 +183,15 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     # With n2 gone, only n1's log has the shard "late", so n1 must win the election. It only
     # replicates its log and transfers leadership, without acting as the leader.
     await cluster.transfer_leadership_to("n2")
+    status_of_n1 = cluster.nodes["n1"].consensus.status
+    shared_index = status_of_n1().applied_index
+    await until(lambda: cluster.nodes["n3"].consensus.status().applied_index >= shared_index)
     await cluster.stop_node("n3")
     await cluster.request("n2", "POST", f"{JOBS}/shards", {"keys": ["late"]})
+    # These rounds must not make n1 compact its log, or it would send n3 a snapshot of its state.
+    for _ in range(2):
+        await cluster.wait_for_mismatch("n1")
+    assert status_of_n1().snapshot_index <= shared_index
     await cluster.nodes.pop("n2").stop()  # without a transfer of leadership
     terms_led_by_n1 = cluster.nodes["n1"].store.stats.leaderships
     # n1 serves no read from its own state.
@@ -193,6 +200,7 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await cluster.start_node("n3", FORMATS)
     await until(lambda: cluster.leader() == "n3")
     assert "late" in cluster.jobs_replica("n3").shards
+    await cluster.wait_for_mismatch("n1")
     # Even a transfer of leadership to n1 does not make it act as the leader.
     with contextlib.suppress(TransferFailed):
         await cluster.nodes["n3"].consensus.transfer_leadership("n1")

@@ -13,8 +13,11 @@ in which executors report the shards that they really run.
 
 Only nodes of one version compare hashes, because versions may encode a state differently. Without a
 majority, all nodes keep serving: none is known to be wrong. An outvoted node may have the only
-complete log, so it votes and can be elected, but then only transfers leadership. Each mismatch
-starts a snapshot, so that a node that was emptied for repair does not replay the faulty entry.
+complete log, so it votes and can be elected, but then only transfers leadership.
+
+Each mismatch starts a snapshot, so that a node that was emptied for repair does not replay the
+faulty entry. An outvoted node keeps its log instead. If it were elected without it, it would send
+its own state to a peer that is a few entries behind, and the two would then be the majority.
 """
 
 import asyncio
@@ -188,7 +191,8 @@ class DivergenceCheck:
             log.error("state_diverged round=%s peers=%s", self._logged_round, ",".join(peers))
             # The repair is to restart a node with an empty disk. It must then get a snapshot,
             # because replaying the log could cause the same difference again.
-            self._consensus.take_snapshot()
+            if not self._comparison.is_outvoted:
+                self._consensus.take_snapshot()
 
     async def _lead(self, answers: dict[str, _Reports]) -> None:
         cluster_id, at_ms = self._store.state.cluster_id, self._clock.wall_ms()
