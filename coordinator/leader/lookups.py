@@ -1,14 +1,15 @@
 """Serves owner lookups that create a shard or wait for its owner."""
 
 from collections.abc import Collection
+from contextvars import Context
 
-from coordinator.core.commands import DeclareShards, Outcome, Reason, Refused
+from coordinator.core.commands import Applied, AssignShards, DeclareShards, Outcome, Reason, Refused
 from coordinator.core.model.formats import PLACED_FORMAT
 from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
 from coordinator.leader.declarations import Declarations, Refusals
-from coordinator.leader.loop import LeaderLoop
+from coordinator.leader.loop import LeaderLoop, log_applied
 from coordinator.runtime.clock import Clock
 from coordinator.store.store import ReplicatedStore
 
@@ -65,7 +66,17 @@ class Lookups:
         outcome = await store.execute(command)
         if self._loop.is_current(controller):
             controller.record_declaration(command, outcome, store.state, clock.monotonic())
+        if isinstance(outcome, Applied) and outcome.created:
+            self._log_assignment(command)
         return outcome
+
+    def _log_assignment(self, command: DeclareShards) -> None:
+        """Log new shards' owners in the same way, whichever entry has assigned them."""
+        namespace = self._store.state.namespaces.get(command.namespace)
+        if command.placements and namespace is not None:
+            count = sum(one.key in namespace.owned(one.executor) for one in command.placements)
+            # A new context leaves out the ID of whichever request came first.
+            Context().run(log_applied, AssignShards, command.namespace, count)
 
     async def _declare(self, namespace: str, keys: list[str], *, create: bool) -> Refusals:
         if not create:

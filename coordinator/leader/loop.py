@@ -447,6 +447,11 @@ async def _reclaim(previous: Controller) -> None:
         await asyncio.sleep(RECLAIM_INTERVAL_S)
 
 
+def log_applied(kind: type[Command], namespace: str, count: int) -> None:
+    """Log a decision of the controller that has been committed."""
+    log.info("decided command=%s namespace=%s count=%d", COMMAND_TAGS[kind], namespace, count)
+
+
 def _log_decision(command: Command, result: Outcome | BaseException) -> None:
     kind = COMMAND_TAGS[type(command)]
     namespace = getattr(command, "namespace", "")
@@ -458,7 +463,7 @@ def _log_decision(command: Command, result: Outcome | BaseException) -> None:
             command.total,
         )
     elif isinstance(result, Applied):
-        log.info("decided command=%s namespace=%s count=%d", kind, namespace, result.count)
+        log_applied(type(command), namespace, result.count)
         if isinstance(command, FinishOverdue) and result.count:
             for claim in command.claims:
                 log.error("stop_failed namespace=%s shard=%s cause=late", namespace, claim.key)
