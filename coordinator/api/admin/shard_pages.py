@@ -5,7 +5,7 @@ Many readers want no second page, so the first one sorts little and keeps little
 
 import asyncio
 from array import array
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence
 from functools import partial
 from heapq import merge, nsmallest
 from itertools import islice
@@ -14,7 +14,7 @@ from typing import Final, NamedTuple
 
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.dispatch.context import RequestContext
-from coordinator.api.http.listings import LoadList, SortedKeys
+from coordinator.api.http.listings import SLICE_KEYS, Listing, LoadList, SortedKeys
 from coordinator.api.http.page_tokens import KeyPosition, LoadPosition
 from coordinator.api.http.problems import ApiError
 from coordinator.core.model.shard import Shard
@@ -76,25 +76,47 @@ async def _first_by_load(ctx: RequestContext[None], limit: int) -> Page:
     found = await _sort_by_load(ctx, limit)
     keys, position = [*found.keys], None
     if found.total > limit:
-        position = LoadPosition(ctx.app.load_lists.begin(LoadList(query, keys, found.total)), 0)
+        name = ctx.app.load_lists.begin(LoadList(query, keys, found.total))
+        position = LoadPosition(name).after(keys)
     return await _page(ctx, keys, found.total, position)
 
 
 async def _later_by_load(ctx: RequestContext[None], limit: int, token: str) -> Page:
-    name, start = LoadPosition.parse(token)
-    if (resumed := ctx.app.load_lists.resume(name, _query(ctx))) is None:
+    position = LoadPosition.parse(token)
+    resumed = ctx.app.load_lists.resume(position.name, _query(ctx))
+    if resumed is None:
+        position, rest = await _sort_again(ctx, position)
+        first_page: Sequence[str] = ()
+    else:
+        first_page, rest = resumed[0].first_page, resumed[1]
+        await rest.load(partial(_sort_by_load, ctx, None, first_page))
+    start = max(0, position.offset - len(first_page))
+    keys = await rest.between(start, start + limit)
+    has_more = start + limit < rest.total
+    if not has_more:
+        ctx.app.load_lists.finish(position.name)
+    following = position.after(keys) if has_more else None
+    return await _page(ctx, keys, len(first_page) + rest.total, following)
+
+
+async def _sort_again(
+    ctx: RequestContext[None], lost: LoadPosition
+) -> tuple[LoadPosition, Listing]:
+    """Replace a list that this node does not have, if that skips and repeats no shard."""
+    listing = Listing()
+    await listing.load(partial(_sort_by_load, ctx, None))
+    position, end = LoadPosition(lost.name), min(lost.offset, listing.total)
+    for start in range(0, end, SLICE_KEYS):
+        position = position.after(await listing.between(start, min(start + SLICE_KEYS, end)))
+        await asyncio.sleep(0)
+    if position != lost:
         raise ApiError(
             "conflict",
-            "this list by load has expired, or its leader or its filters have changed;"
-            " start again without `page`",
+            "the order by load has changed, and this node does not have the former one, as after"
+            " an election or a long pause; start again without `page`",
         )
-    begun, rest = resumed
-    await rest.load(partial(_sort_by_load, ctx, None, begun.first_page))
-    keys = await rest.between(start, start + limit)
-    position = LoadPosition(name, start + limit) if start + limit < rest.total else None
-    if position is None:
-        ctx.app.load_lists.finish(name)
-    return await _page(ctx, keys, len(begun.first_page) + rest.total, position)
+    name = ctx.app.load_lists.begin(LoadList(_query(ctx), (), listing.total, listing))
+    return position._replace(name=name), listing
 
 
 async def _page(

@@ -2,7 +2,8 @@
 
 Without them, every page would read all shards, and a whole list would cost the square of its size.
 A page of a list by key can always be served by sorting again, as after an election. The order by
-load changes with every report, so each such list keeps its own, and ends if that is lost.
+load changes with every report, so each such list keeps its own. If that is lost, the list ends,
+unless sorting again puts the same shards first.
 """
 
 import asyncio
@@ -117,9 +118,11 @@ class LoadLists:
         self._by_name: dict[str, tuple[LoadList, asyncio.TimerHandle]] = {}
 
     def begin(self, begun: LoadList) -> str:
-        """Keep a list whose first page has been read, and return its name."""
+        """Keep a list that has a further page, and return its name."""
         if len(self._by_name) >= LOAD_LISTS_MAX:
             self._remove(next(iter(self._by_name)))
+        if begun.rest is not None:
+            self._make_room(begun.total)
         name = secrets.token_hex(8)
         self._keep(name, begun, LOAD_IDLE_S)
         return name
@@ -131,12 +134,7 @@ class LoadLists:
         resumed = self._remove(name)
         if resumed.rest is None:
             resumed.rest = Listing()
-            others = [other for other, (kept, _) in self._by_name.items() if kept.rest]
-            keys = resumed.total
-            for other in reversed(others):
-                keys += self._by_name[other][0].total
-                if keys > LOAD_KEYS_MAX:
-                    self._remove(other)
+            self._make_room(resumed.total)
         self._keep(name, resumed, LOAD_IDLE_S)
         return resumed, resumed.rest
 
@@ -144,6 +142,12 @@ class LoadLists:
         """Keep a list only long enough for a retry of its last page."""
         if name in self._by_name:
             self._keep(name, self._remove(name), IDLE_S)
+
+    def _make_room(self, keys: int) -> None:
+        for name in reversed([name for name, (kept, _) in self._by_name.items() if kept.rest]):
+            keys += self._by_name[name][0].total
+            if keys > LOAD_KEYS_MAX:
+                self._remove(name)
 
     def _keep(self, name: str, kept: LoadList, idle_s: float) -> None:
         expiry = asyncio.get_running_loop().call_later(idle_s, self._remove, name)

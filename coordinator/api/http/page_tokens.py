@@ -1,13 +1,16 @@
 """The tokens that say where a list of shards continues."""
 
 import base64
+import hashlib
 import re
+from collections.abc import Iterable
 from typing import Final, NamedTuple, Self
 
 from coordinator.api.http.problems import invalid
 
 PATTERN: Final = r"[A-Za-z0-9_-]{0,372}"  # Fits the longest key and a revision in base64.
-_BY_LOAD: Final = re.compile(r"_([0-9a-f]{16})-([0-9]{1,9})")  # No base64 of UTF-8 begins with _.
+# No base64 of UTF-8 begins with "_".
+_BY_LOAD: Final = re.compile(r"_([0-9a-f]{16})-([0-9]{1,9})-([0-9a-f]{16})")
 _BY_KEY: Final = re.compile(r"([^\0]+)(?:\0([0-9]{1,18}))?")
 
 
@@ -38,18 +41,31 @@ class KeyPosition(NamedTuple):
 
 
 class LoadPosition(NamedTuple):
-    """A position in a list by load. Only the node that keeps the list can continue there."""
+    """A position in a list by load.
+
+    The node that keeps the list can always continue there. Any other can if its own order begins
+    with the keys that the reader already has, which `checksum` shows.
+    """
 
     name: str
-    offset: int
-    """Counted from the second page."""
+    offset: int = 0
+    checksum: int = 0
+    """Of the keys before `offset`, in any order."""
 
     @classmethod
     def parse(cls, token: str) -> Self:
         """Decode a token, or raise `invalid`."""
         if (match := _BY_LOAD.fullmatch(token)) is None:
             raise invalid("page", "does not continue a list by load; omit it to start again")
-        return cls(match[1], int(match[2]))
+        return cls(match[1], int(match[2]), int(match[3], 16))
+
+    def after(self, keys: Iterable[str]) -> Self:
+        """Return the position that follows these keys."""
+        offset, checksum = self.offset, self.checksum
+        for key in keys:
+            offset += 1
+            checksum ^= int.from_bytes(hashlib.blake2s(key.encode(), digest_size=8).digest())
+        return self._replace(offset=offset, checksum=checksum)
 
     def __str__(self) -> str:
-        return f"_{self.name}-{self.offset}"
+        return f"_{self.name}-{self.offset}-{self.checksum:016x}"

@@ -231,6 +231,25 @@ async def test_a_list_continues_if_its_first_page_is_deleted_during_the_scan(
     assert await read_from(api, ns_path, "", query) == keys[2:]
 
 
+@pytest.mark.parametrize("lost_after", [1, 2, 3])
+async def test_a_lost_list_by_load_continues_if_the_same_shards_come_first(
+    api, node, monkeypatch, lost_after
+):
+    (ns_path, keys), listed, page = await declare(api, 8), [], ""
+    monkeypatch.setattr(shard_pages, "SLICE_KEYS", 3)
+    for _ in range(lost_after):
+        found, page = await read_page(api, ns_path, page, "sort=load")
+        listed += found
+    monkeypatch.setattr(node.app[APP_CONTEXT], "load_lists", listings.LoadLists())
+    # The order changes among the shards that were read, and among the others.
+    order = [*reversed(listed), *reversed(keys[len(listed) :])]
+    monkeypatch.setattr(shard_pages, "_load_order", lambda _, one: (order.index(one.key), one.key))
+    found, page = await read_page(api, ns_path, page, "sort=load")
+    expected = order[len(listed) :]
+    order.reverse()  # the node now keeps the list again
+    assert found + (await read_from(api, ns_path, page, "sort=load") if page else []) == expected
+
+
 @pytest.mark.parametrize("cause", ["other node", "other filter", "idle", "many lists", "many keys"])
 async def test_a_list_by_load_that_cannot_continue_says_so(api, node, monkeypatch, cause):
     (ns_path, _), query = await declare(api, 8), "sort=load"
@@ -247,6 +266,7 @@ async def test_a_list_by_load_that_cannot_continue_says_so(api, node, monkeypatc
         app.load_lists = listings.LoadLists()
     elif cause == "other filter":
         query += "&state=vacant"
+    monkeypatch.setattr(shard_pages, "_load_order", lambda _, one: (-int(one.key[1:]), one.key))
     response = await api.get(f"{ns_path}/shards?{query}&page={page}")
     assert (response.status, response.reason) == (409, "conflict")
     assert "start again" in response.body["detail"]

@@ -114,6 +114,10 @@ async def test_a_list_by_load_is_completed_although_the_node_loses_it(
     monkeypatch.setattr("coordinator.api.http.listings.LOAD_IDLE_S", 0.0)
     async for view in operator.shards(namespace, sort="load"):
         monkeypatch.setattr("coordinator.api.http.listings.LOAD_IDLE_S", 600.0)
+        monkeypatch.setattr(  # in another order, the node cannot continue
+            "coordinator.api.admin.shard_pages._load_order",
+            lambda _, shard: (-int(shard.key[1:]), shard.key),
+        )
         listed.append(view.key)
     assert sorted(listed) == keys
 
