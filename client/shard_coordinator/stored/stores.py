@@ -413,9 +413,10 @@ class SqlStore[Value = Any](Stored[Value]):
     unless it is declared. A type that forbids unknown fields cannot load a row that has one.
 
     Inside another value, a Pydantic dataclass is validated only if it has a field that it excludes
-    or has a serializer for. Rows of such a type begin with a space. In a row without it, a record
-    that Pydantic rejects is loaded without validation, because it may be older than its serializer.
-    A validator that decrypts must therefore reject a clear text, or return it unchanged.
+    or has a serializer for. Rows of such a type begin with a space. Keep it when you edit a row,
+    because 0.19.0 used no serializers, and a row without it is read as that release wrote it. The
+    exception is a record with a ciphertext, or with another output that its validator tells from
+    the clear value. A validator that decrypts must reject a clear text, or return it unchanged.
 
     `encode` may give other bytes each time, provided that `pickle` can read all that it saves.
     Otherwise the log says `value_always_changed`, the keys are written every second, and stops

@@ -80,6 +80,8 @@ def type_info(kind: Any) -> Any:
 
 def _require_finite(kind: Any, aliases: tuple[Any, ...], classes: set[type]) -> None:
     """Msgspec would overflow the stack. `aliases` enclose the type, with no class between."""
+    if typing.get_origin(kind) is typing.ClassVar:  # it is not saved
+        return
     for argument in typing.get_args(kind):
         _require_finite(argument, aliases, classes)
     name = typing.get_origin(kind) or kind

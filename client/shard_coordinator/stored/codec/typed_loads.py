@@ -3,10 +3,11 @@
 msgspec has no hook for a Pydantic dataclass. Those that have custom fields, or need a default from
 Pydantic, are therefore loaded first, and msgspec then finds their instances in the data.
 
-Rows of 0.19.0 and earlier have custom fields as they were in memory, and a validator that decrypts
-may reject them. Such a record is loaded by msgspec, as it was saved. In a new row, that fallback
-would hide a wrong encryption key, and return the ciphertext. So new rows of such a type begin with
-a space, which JSON ignores, and get no fallback.
+Rows of 0.19.0 and earlier have custom fields as they were in memory. A validator may reject those,
+or misread them, as one does that turns cents into euros. So new rows of such a type begin with a
+space, which JSON ignores, and a row without it is loaded by msgspec, as it was saved. But an edit
+in SQL can remove the space, and msgspec would then return a ciphertext. Pydantic therefore loads
+each record of such a row in which a field can only be its serializer's output.
 """
 
 import contextlib
@@ -34,6 +35,7 @@ from shard_coordinator.stored.codec.annotations import (
 from shard_coordinator.stored.codec.pydantic_dataclasses import (
     adapter_of,
     custom_fields,
+    dump,
     is_pydantic_class,
 )
 
@@ -91,13 +93,15 @@ class _Loader:
             return self._prepare(info.type, data)
         if isinstance(info, infos.UnionType):
             return self._prepare_union(info, data)
-        fits_msgspec = isinstance(data, dict) and data.keys() >= _factory_fields(info)
-        if _has_custom_fields(info) or (isinstance(data, dict) and not fits_msgspec):
-            try:
-                return self._load_dataclass(info.cls, data)
-            except Exception:
-                if not (self._may_be_old and fits_msgspec):
-                    raise
+        lacks_default = isinstance(data, dict) and not data.keys() >= _factory_fields(info)
+        if not (_has_custom_fields(info) or lacks_default):
+            return self._prepare_parts(info, data)
+        if self._may_be_old and isinstance(data, dict) and not _has_output(info.cls, data):
+            with contextlib.suppress(Exception):  # user code; Pydantic may yet load it
+                return self._load_old_dataclass(info, data)
+        return self._load_dataclass(info.cls, data)
+
+    def _prepare_parts(self, info: Any, data: Any) -> Any:
         if isinstance(data, dict | list):
             data = data.copy()
             for step, part_info in _part_types(info, data):
@@ -121,9 +125,20 @@ class _Loader:
         """Let Pydantic make the record, and msgspec load the fields that msgspec has saved."""
         record = _validate(kind, json_values.encode(data))
         for name, loader in _field_loaders(kind, may_be_old=self._may_be_old).items():
-            if name in data:
+            if name not in custom_fields(type(record)) and name in data:
                 with contextlib.suppress(msgspec.ValidationError):  # a validator has converted it
                     object.__setattr__(record, name, loader.load(data[name]))
+        return record
+
+    def _load_old_dataclass(self, info: infos.DataclassType, data: dict[str, Any]) -> Any:
+        """Let msgspec make the record. It takes a `Field(...)` itself for the field's default."""
+        parts = self._prepare_parts(info, data)
+        record = msgspec.convert(parts, info.cls, str_keys=True, dec_hook=self._load_other)
+        for name in _factory_fields(info) - data.keys():
+            if hasattr(field := getattr(record, name), "default_factory"):
+                if field.is_required():
+                    raise ValueError(f"field {name} is missing")
+                object.__setattr__(record, name, field.get_default(call_default_factory=True))
         return record
 
     def _load_other(self, kind: Any, data: Any) -> Any:
@@ -140,17 +155,52 @@ _loader_of: Final = functools.lru_cache(maxsize=_CLASSES_MAX)(_Loader)
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)
 def _field_loaders(kind: Any, *, may_be_old: bool) -> dict[str, _Loader]:
-    """Leave out the custom fields, and the generic ones whose arguments only Pydantic knows."""
+    """Leave out the generic fields whose arguments only Pydantic knows."""
     record = typing.get_origin(kind) or kind
     annotations = typing.get_type_hints(record)
     variables = getattr(record, "__parameters__", ())
     arguments = dict(zip(variables, typing.get_args(kind), strict=False))
-    names = {field.name for field in dataclasses.fields(record)} - custom_fields(record)
+    names = [field.name for field in dataclasses.fields(record)]
     return {
         name: _Loader(substituted(annotations[name], arguments), may_be_old=may_be_old)
         for name in names
         if arguments.keys() >= set(variables_in(annotations[name]))
     }
+
+
+def _has_output(kind: Any, data: dict[str, Any]) -> bool:
+    """Whether a custom field of a record's data can only have come from its serializer."""
+    try:
+        record = _validate(kind, json_values.encode(data))
+    except Exception:  # noqa: BLE001 - user code, which may reject a clear text in any way
+        return False
+    loaders = _field_loaders(kind, may_be_old=True)
+    for name in custom_fields(type(record)) & loaders.keys() & data.keys():
+        try:
+            plain = loaders[name].load(data[name])
+        except Exception:  # noqa: BLE001 - an earlier release saved only what it could load
+            return True
+        if plain != getattr(record, name) and _is_output(kind, record, data, name):
+            return True
+    return False
+
+
+def _is_output(kind: Any, record: Any, data: dict[str, Any], name: str) -> bool:
+    """Whether the field's validator has recognised its serializer's output.
+
+    That it accepts the data proves nothing, unless it leaves the same value alone when that is in
+    the clear. A cipher, whose output differs each time, may also reject the clear value. An
+    encoding such as Base64 may not, because another clear value can be valid Base64.
+    """
+    part, is_cipher = getattr(record, name), False
+    with contextlib.suppress(Exception):  # user code
+        output = dump(record, {name})[name]
+        is_cipher = output != dump(record, {name})[name]
+        if not is_cipher and output != data[name]:
+            return False
+        clear = data | {name: json_values.to_builtins(part, 0)}
+        return bool(getattr(_validate(kind, json_values.encode(clear)), name) == part)
+    return is_cipher
 
 
 def _has_custom_fields(info: Any) -> bool:

@@ -8,7 +8,7 @@ import re
 import secrets
 from collections import OrderedDict
 from collections.abc import Sequence
-from typing import Annotated, Any, NewType
+from typing import Annotated, Any, ClassVar, NewType
 
 import msgspec
 import pydantic
@@ -138,6 +138,71 @@ def test_a_row_that_msgspec_saved_opens_whole_and_loses_its_secret_at_the_next_w
     assert not re.search(rb"4111|hunter2", snapshot.replace(b"right:4111", b""))
 
 
+def converted(kind, serializer, validator):
+    def validate(part, info):
+        return validator(part) if info.mode == "json" else part
+
+    return Annotated[kind, pydantic.PlainSerializer(serializer), pydantic.BeforeValidator(validate)]
+
+
+def excluded(kind, *validators):
+    return Annotated[kind, pydantic.Field(exclude=True), *map(pydantic.AfterValidator, validators)]
+
+
+def record_of(kind, **further):
+    namespace = {"__annotations__": {"part": kind} | dict.fromkeys(further, list[str]), **further}
+    return pydantic.dataclasses.dataclass(type("Record", (), namespace))
+
+
+Cents = converted(float, lambda euros: round(euros * 100), lambda cents: cents / 100)
+Marked = converted(str, lambda text: f"x:{text[::-1]}", lambda t: t[:1:-1] if t[:2] == "x:" else t)
+
+
+@pytest.mark.parametrize("added", [{}, {"tags": pydantic.Field(default_factory=list)}])
+@pytest.mark.parametrize(
+    ("kind", "part"),
+    [
+        (Cents, 12.0),
+        (Encrypted, "4111"),
+        (Marked, "4222"),
+        (converted(str, lambda text: text[::-1], lambda text: text[::-1]), "abc"),
+        (converted(bytes, bytes.hex, bytes.fromhex), b"i\xb7\x1d"),  # "abcd" in Base64
+        (converted(bytes, lambda part: encrypt(part.hex()), lambda text: text), b"\xff"),
+        (pydantic.Base64Str, "YWJj"),
+        (pydantic.Json[Any], "12"),
+        (excluded(bytes), b"\xff\0"),
+        (excluded(Box[bytes]), Box(b"\xff")),
+        (excluded(str, lambda text: f"hash({text})"), "hash(a)"),
+        (Annotated[str, pydantic.PlainSerializer(str), pydantic.AfterValidator(str.lower)], "A"),
+    ],
+)
+def test_no_validator_changes_a_field_that_msgspec_saved(kind, part, added):
+    typed = TypedJson(list[record_of(kind, **added)])
+    [record] = typed.decode(msgspec.json.encode([{"part": part}]))
+    assert vars(record) == {"part": part} | {name: [] for name in added}
+
+
+@pytest.mark.parametrize(
+    ("kind", "part"),
+    [
+        (Encrypted, "4111"),
+        (Marked, "4222"),
+        (pydantic.HttpUrl, "https://a.example/"),
+        (pydantic.Json[list[int]], "[1]"),
+        (converted(dt.date, dt.date.toordinal, dt.date.fromordinal), DAY),
+    ],
+)
+def test_a_serializers_output_is_read_after_an_edit_has_removed_the_space(kind, part):
+    record = record_of(kind)
+    typed, value = TypedJson(list[record]), [record(part)]
+    assert typed.decode(saved(typed, value).lstrip()) == value
+
+
+def test_an_old_row_gets_no_default_for_a_required_field():
+    with pytest.raises(ValueError, match="tags"):
+        TypedJson(list[record_of(int, tags=pydantic.Field(max_length=9))]).decode(b'[{"part":1}]')
+
+
 @pydantic.dataclasses.dataclass
 class Tagged:
     name: str
@@ -242,6 +307,11 @@ def test_an_alias_that_contains_itself_works_in_a_model_and_is_otherwise_refused
     assert typed.for_key(typed.decode(row), row)[1] == row
     with pytest.raises(TypeError, match="the alias Tree contains itself"):
         TypedJson(Box[Tree])
+
+
+def test_such_an_alias_may_annotate_a_class_variable():
+    kind = dataclasses.make_dataclass("Page", [("views", int), ("menu", ClassVar[Tree], 1)])
+    assert TypedJson(kind).decode(b'{"views":2}') == kind(2)
 
 
 type Counts = dict[str, int]
