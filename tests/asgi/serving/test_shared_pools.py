@@ -130,6 +130,16 @@ async def test_a_streamed_read_waits_at_most_for_the_timeout(service, length, ca
     assert hints(caplog)
 
 
+async def test_that_limit_also_holds_if_the_save_hangs_only_at_its_retry(service):
+    app, database = sending(share_pool(service), [b"a", b"b"]), service.database
+    pool, database.pool = database.pool, None  # the first save raises at once
+    asyncio.get_running_loop().call_later(READ_S / 2 + 0.01, setattr, database, "pool", pool)
+    async with asyncio.timeout(100):
+        _, first, *_ = await reads_and_a_write(service, lambda: service.call_app(app, "GET"))
+    assert (first.status, first.took_s) == (503, pytest.approx(READ_S + 10, abs=0.01))
+    await service.cluster.until(lambda: database.counts() == {"k": 1})
+
+
 @KINDS
 async def test_writes_that_empty_the_pool_time_out_with_a_hint(has_generator, caplog):
     async with service_of(has_generator=has_generator) as service:

@@ -8,7 +8,8 @@ it gets the response.
 
 The wait therefore has a time limit. But the read may have taken an item, which a 503 would lose. So
 the limit applies only if the save may be waiting for the read: it may share a pool with it, and it
-has neither succeeded nor failed. In an outage, a read waits as long as its client does.
+has neither succeeded nor failed for that long. While saves keep failing, a read waits as long as
+its client does.
 """
 
 import asyncio
@@ -22,7 +23,9 @@ from shard_coordinator.asgi.base.messages import Message, Receive, Scope, Send
 from shard_coordinator.asgi.servers.aborts import reports_false_disconnects
 from shard_coordinator.asgi.serving.save_waits import release_slot, wait_with_client
 from shard_coordinator.stored import calls
+from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.deadlines import Waiter
+from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.request_keys import RequestKeys
 
 _KEPT_BYTES_MAX: Final = 1 << 20
@@ -101,15 +104,19 @@ class HeldRead:
         for cache, use in self._uses:
             if cache.backend.abilities.may_share_pool:
                 limit_s = cache.limits.timeout_s * (1 if is_blocking else _KEPT_LIMIT)
-                timer = self._loop.call_later(limit_s, self._expire, (cache, use), limit_s)
-                self._pending.append(timer)
+                self._pending.append(asyncio.create_task(self._expire(cache, use.entry, limit_s)))
 
-    def _expire(self, late: calls.CacheUse, limit_s: float) -> None:
-        cache, use = late
-        # If this key is not awaited any more, the wait is for another.
-        if cache.saver.is_awaited(use.entry) and use.entry.error is None:
-            self.has_timed_out = True
-            self._end_wait(calls.not_confirmed(cache, use.entry, "saved", limit_s))
+    async def _expire(self, cache: Cache, entry: Entry, limit_s: float) -> None:
+        """End the wait once the key's save, or a retry of it, has had no result for so long."""
+        while True:
+            last_error = entry.error
+            await asyncio.sleep(limit_s)
+            if not cache.saver.is_awaited(entry):  # the wait is for another key
+                return
+            if entry.error is last_error and (entry.is_writing or last_error is None):
+                self.has_timed_out = True
+                self._end_wait(calls.not_confirmed(cache, entry, "saved", limit_s))
+                return
 
     async def _join_saves(self) -> None:
         try:
