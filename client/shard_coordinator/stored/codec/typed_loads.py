@@ -125,7 +125,7 @@ class _Loader:
         """Let Pydantic make the record, and msgspec load the fields that msgspec has saved."""
         record = _validate(kind, json_values.encode(data))
         for name, loader in _field_loaders(kind, may_be_old=self._may_be_old).items():
-            if name not in custom_fields(type(record)) and name in data:
+            if name not in _custom_fields_of(kind) and name in data:
                 with contextlib.suppress(msgspec.ValidationError):  # a validator has converted it
                     object.__setattr__(record, name, loader.load(data[name]))
         return record
@@ -133,7 +133,7 @@ class _Loader:
     def _load_old_dataclass(self, info: infos.DataclassType, data: dict[str, Any]) -> Any:
         """Let msgspec make the record. It takes a `Field(...)` itself for the field's default."""
         parts = self._prepare_parts(info, data)
-        record = msgspec.convert(parts, info.cls, str_keys=True, dec_hook=self._load_other)
+        record: Any = msgspec.convert(parts, info.cls, str_keys=True, dec_hook=self._load_other)
         for name in _factory_fields(info) - data.keys():
             if hasattr(field := getattr(record, name), "default_factory"):
                 if field.is_required():
@@ -175,7 +175,7 @@ def _has_output(kind: Any, data: dict[str, Any]) -> bool:
     except Exception:  # noqa: BLE001 - user code, which may reject a clear text in any way
         return False
     loaders = _field_loaders(kind, may_be_old=True)
-    for name in custom_fields(type(record)) & loaders.keys() & data.keys():
+    for name in _custom_fields_of(kind) & loaders.keys() & data.keys():
         try:
             plain = loaders[name].load(data[name])
         except Exception:  # noqa: BLE001 - an earlier release saved only what it could load
@@ -204,9 +204,11 @@ def _is_output(kind: Any, record: Any, data: dict[str, Any], name: str) -> bool:
 
 
 def _has_custom_fields(info: Any) -> bool:
-    if not isinstance(info, infos.DataclassType):
-        return False
-    return bool(custom_fields(typing.get_origin(info.cls) or info.cls))
+    return isinstance(info, infos.DataclassType) and bool(_custom_fields_of(info.cls))
+
+
+def _custom_fields_of(kind: Any) -> frozenset[str]:
+    return custom_fields(typing.get_origin(kind) or kind)
 
 
 def _factory_fields(info: Any) -> set[str]:
