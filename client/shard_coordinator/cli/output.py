@@ -329,8 +329,10 @@ def _shortened(text: str, width: int) -> str:
     return text if cell_len(text) <= width else set_cell_size(text, width - 3) + "..."
 
 
-def format_item(body: bytes, name: str, output: Format, *, without: Sequence[str] = ()) -> str:
-    """Format a single item. Tables have one line per field."""
+def format_item(
+    body: bytes, name: str, output: Format, *, without: Sequence[str] = (), first: str = ""
+) -> str:
+    """Format a single item. Tables have one line per field, and begin with those in `first`."""
     match output:
         case "jsonl":
             return body.decode()
@@ -339,9 +341,13 @@ def format_item(body: bytes, name: str, output: Format, *, without: Sequence[str
         case _:
             item: Row = msgspec.json.decode(body)
             visible = {field: value for field, value in item.items() if field not in without}
-            return align_columns(
-                [[field, _format_value(value)] for field, value in _flatten(visible)]
-            )
+            lines = _flatten(in_order(visible, first))
+            return align_columns([[field, _format_value(value)] for field, value in lines])
+
+
+def in_order(item: Row, first: str) -> Row:
+    """Return the item, beginning with the fields that are named in `first`."""
+    return {field: item[field] for field in (*first.split(), *item) if field in item}
 
 
 def align_columns(rows: Sequence[Sequence[str]]) -> str:

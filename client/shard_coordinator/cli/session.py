@@ -99,12 +99,16 @@ class Session:
         )
         print_data(before + text if text else "")
 
-    def print_item(self, body: bytes, name: str, *, without: Sequence[str] = ()) -> None:
+    def print_item(
+        self, body: bytes, name: str, *, without: Sequence[str] = (), first: str = ""
+    ) -> None:
         """Print the fields of a response, or the unmodified response with `-o json`."""
         if self.settings.output == "json":
             print_raw(body)
             return
-        print_data(output.format_item(body, name, self.settings.output, without=without))
+        print_data(
+            output.format_item(body, name, self.settings.output, without=without, first=first)
+        )
 
     async def show_list[T](self, call: Call[T], layout: TableLayout) -> T:
         """Fetch and print a list, and return the decoded response."""
@@ -115,9 +119,9 @@ class Session:
             print_status(f"no {layout.field}")
         return result
 
-    async def show(self, call: Call[Any], name: str) -> None:
+    async def show(self, call: Call[Any], name: str, *, first: str = "") -> None:
         """Fetch and print one item."""
-        self.print_item(await self.fetch(call), name)
+        self.print_item(await self.fetch(call), name, first=first)
 
     async def change[T](
         self, call: Call[T], name: str, message: str | Callable[[T], str], *, unless: str = ""

@@ -110,4 +110,4 @@ class BalanceView(Struct, frozen=True):
     """Cause of an urgent rebalance: `fleet_change`, `overload` or `operator`."""
     term: int = 0  #: The leader's Raft term. A new term resets `urgent` and `moves`.
     holds: list[HoldView] = []  #: Conditions that delay failover, assignment or balancing.
-    urgent_for: list[str] = []  #: The executors that it is for, and has not finished with.
+    urgent_for: list[str] = []  #: The executors that an urgent rebalance has not finished with.

@@ -83,7 +83,7 @@ class ExecutorView(Struct, frozen=True):
     cut_off: bool | None = None
     """Whether it gets no shards because of its links to workers, its store or its health check."""
     traffic: TrafficView | None = None  #: Its requests, if it is a web worker.
-    starting: int | None = None  #: How many of them have not started; null if it is silent.
+    starting: int | None = None  #: How many of its shards have not started; null if silent.
     failing: int | None = None  #: How many of them have a failing task; null if it is silent.
     restarts: int = 0
     """How often, in the last 24 hours, a process of this name ended without leaving."""

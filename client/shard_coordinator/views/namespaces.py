@@ -70,7 +70,7 @@ class PoolView(Struct, frozen=True):
     over_ceiling: int = 0  #: Number of its executors that are above a ceiling.
     needed: int | None = None
     """Fewest executors for `high_mark` and the ceilings; null without either."""
-    may_run_outside: bool = False  #: Whether `when_empty` allows that now.
+    may_run_outside: bool = False  #: Whether `when_empty` allows `outside` now.
 
 
 class PoolsPage(Struct, frozen=True):

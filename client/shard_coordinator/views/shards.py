@@ -99,7 +99,7 @@ class ShardView(Struct, frozen=True):
     """An error in background work, beside which it keeps running. An owner reports up to 32."""
     jobs: list[JobView] = []  #: Its scheduled jobs, if any. Lists omit them.
     running_s: float | None = None
-    """How long its task has run since the last of them; null without any."""
+    """How long its task has run since the last of its `failures`; null without any."""
     # Every node sets this.
     parked_until: str | None = None  #: When the park expires; null if it does not.
 

@@ -145,3 +145,18 @@ async def test_an_unhealthy_executor_is_shown_with_its_error(shardctl, new_execu
     assert healthy[-1] == "-"
     assert unhealthy[1].endswith(",unhealthy")
     assert unhealthy[-2:] == ["OSError:", "read-only"]
+
+
+@pytest.mark.parametrize(
+    ("command", "fields"),
+    [
+        ("executor show e1", "shards starting failing"),
+        ("shard show k", "key state health failures"),
+        ("balance status", "mode by urgent"),
+    ],
+)
+async def test_related_fields_are_shown_together(shardctl, new_executor, command, fields):
+    async with new_executor("e1"):
+        await shardctl("shard declare k")
+        rows = (await shardctl(command)).rows
+    assert fields in " ".join(row[0] for row in rows if row)

@@ -12,7 +12,7 @@ from shard_coordinator import errors, views
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.admin.operator import CALCULATION_TIMEOUT_S
 from shard_coordinator.cli import errors as cli_errors
-from shard_coordinator.cli import failed_stops, output, waits
+from shard_coordinator.cli import failed_stops, field_orders, output, waits
 from shard_coordinator.cli.commands.namespaces import parse_policy
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.output import Column, TableLayout, field_column
@@ -137,7 +137,9 @@ async def status(session: Session) -> None:
         )
     else:
         view["urgent_for"] = ", ".join(names)
-    fields = output.format_item(msgspec.json.encode(view), "mode", "table", without=hidden)
+    fields = output.format_item(
+        msgspec.json.encode(view), "mode", "table", without=hidden, first=field_orders.BALANCE
+    )
     for line in fields.splitlines():
         value = line.split(maxsplit=1)[-1]
         print_data(_wrap(line.removesuffix(value), value))
@@ -279,7 +281,7 @@ async def capacity(session: Session, executors: str | None) -> None:
         return
     estimate = msgspec.json.decode(body, type=views.CapacityView)
     hidden = ("table", "zone_loss") if estimate.has_capacity else ("table", "zone_loss", "capacity")
-    session.print_item(body, "needed", without=hidden)
+    session.print_item(body, "needed", without=hidden, first=field_orders.CAPACITY)
     session.print_list(body, CAPACITY, before="\n")
     if estimate.demand:
         print_status(_MEANS_NOTE)
@@ -343,7 +345,9 @@ def _print_plan(session: Session, body: bytes, name: str, *, plan_field: str = "
     executors = result.pop("executors", None) if plan_field else None
     if isinstance(executors, int):
         result = {"executors": executors, **result}
-    session.print_item(msgspec.json.encode(result), name)
+    if plan_field:
+        result[plan_field] = output.in_order(plan_view, field_orders.PLAN)
+    session.print_item(msgspec.json.encode(result), name, first=field_orders.PLAN)
     for layout in (MOVES, REJECTED):
         if lists[layout.field]:
             rows = msgspec.json.encode(lists)

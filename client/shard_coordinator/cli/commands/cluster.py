@@ -6,7 +6,7 @@ import msgspec
 from shard_coordinator import errors, views
 from shard_coordinator._support.plurals import counted
 from shard_coordinator.admin import members
-from shard_coordinator.cli import output
+from shard_coordinator.cli import field_orders, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.errors import printable
 from shard_coordinator.cli.session import Session, command
@@ -47,7 +47,7 @@ async def status(session: Session) -> None:
     if session.settings.output != "wide" and session.terminal_width:
         shown = {*_MAIN_FIELDS, *filter(fields.get, _FAULT_FIELDS)}
         hidden = [field for field in fields if field not in shown]
-    session.print_item(body, "cluster_id", without=hidden)
+    session.print_item(body, "cluster_id", without=hidden, first=field_orders.CLUSTER)
     session.print_list(body, output.NODES, before="\n")
 
 

@@ -2,7 +2,7 @@
 
 import click
 
-from shard_coordinator.cli import output, waits
+from shard_coordinator.cli import field_orders, output, waits
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.network import calls
 
@@ -22,7 +22,7 @@ async def list_(session: Session) -> None:
 @click.argument("drain_id")
 async def show(session: Session, drain_id: str) -> None:
     """Show a drain, its progress and what blocks it."""
-    await session.show(calls.drain(session.namespace, drain_id), "id")
+    await session.show(calls.drain(session.namespace, drain_id), "id", first=field_orders.DRAIN)
 
 
 @command(drain, "wait")

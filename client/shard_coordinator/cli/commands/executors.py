@@ -8,7 +8,7 @@ from typing import Any, Final
 import click
 
 from shard_coordinator._support.plurals import counted
-from shard_coordinator.cli import failed_stops, hosts, output, prompts, waits
+from shard_coordinator.cli import failed_stops, field_orders, hosts, output, prompts, waits
 from shard_coordinator.cli.console import print_status
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.cli.targets import Target
@@ -115,7 +115,9 @@ def _warn_of_unreachable_hosts(executors: list[ExecutorView]) -> None:
 async def show(session: Session, name: str | None, name_option: str | None) -> None:
     """Show an executor."""
     target = _resolve_target(name, name_option).name
-    await session.show(calls.executor(session.namespace, target), "executor")
+    await session.show(
+        calls.executor(session.namespace, target), "executor", first=field_orders.EXECUTOR
+    )
 
 
 _EXPIRES = click.option(

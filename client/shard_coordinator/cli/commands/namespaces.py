@@ -12,7 +12,7 @@ from shard_coordinator._support.parsing.values import (
     parse_boolean,
     parse_duration,
 )
-from shard_coordinator.cli import output
+from shard_coordinator.cli import field_orders, output
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
 from shard_coordinator.network import calls
@@ -82,7 +82,7 @@ async def list_(session: Session) -> None:
 @_NAME
 async def show(session: Session, name: str) -> None:
     """Show a namespace and its policy."""
-    await session.show(calls.namespace(name), "namespace")
+    await session.show(calls.namespace(name), "namespace", first=field_orders.NAMESPACE)
 
 
 @command(namespace, "create", is_change=True)

@@ -12,7 +12,7 @@ import msgspec
 from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
 from shard_coordinator.admin.shard_list import each_shard, page_size
-from shard_coordinator.cli import failed_stops, job_tables, output
+from shard_coordinator.cli import failed_stops, field_orders, job_tables, output
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
@@ -178,7 +178,8 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
     if "then" in shard_view:
         print_data(output.align_columns([["THEN", shard_view["then"]["told"]]]) + "\n")
     body = msgspec.json.encode(_reworded(shard_view))
-    session.print_item(body, "key", without=(*_EXPLANATION_FIELDS, "jobs"))
+    hidden = (*_EXPLANATION_FIELDS, "jobs")
+    session.print_item(body, "key", without=hidden, first=field_orders.SHARD)
     if "jobs" in shard_view:
         session.print_list(body, job_tables.JOBS_OF_SHARD, before="\n")
     if "why_here" in shard_view:
