@@ -73,6 +73,9 @@ class Stored[T]:
     An `Executor` takes it as `state` too, or calls `open` and `use`. Coroutine functions run on the
     event loop, and plain ones in threads. `pickle` detects changes and copies values.
 
+    Unless it is the middleware's `state`, a store with your own functions reports a change that is
+    unsaved for `timeout_s` as a failed stop. That marks a drain `lost`, even if a retry succeeds.
+
     Two saves of one key never run at once. The first awaited save after a load is always made,
     because `load` may have returned a default. Unused keys are searched for changes too, at about
     650 KB a second in all. Each key costs about 3.5 KB beside its value.

@@ -37,7 +37,10 @@ def shard_cluster(request: pytest.FixtureRequest) -> Iterator[LocalCluster]:
 
 @pytest.fixture
 def shard_node() -> Iterator[None]:
-    """A `shard_coordinator.testing.private_node` for this test."""
+    """A `shard_coordinator.testing.private_node` for this test.
+
+    A fixture that starts the application must request this one, so that the node is there first.
+    """
     with private_node():
         yield
 

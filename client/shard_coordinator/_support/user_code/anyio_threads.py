@@ -7,6 +7,9 @@ Those threads bypass `loop.run_in_executor`, so the hook wraps `anyio.to_thread.
 may wrap that too, and nothing shows whether its wrapper calls ours. Wrapping whatever is not ours
 could build an endless chain. Once installed, the hook is therefore installed again only if anyio's
 own function is back, as when a tracer has restored it.
+
+From 4.17, anyio holds a cancellation until the thread has ended. A task's `finally` therefore
+cannot be what tells that thread to end.
 """
 
 import contextlib

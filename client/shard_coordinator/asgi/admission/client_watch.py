@@ -5,6 +5,9 @@ So a small body is read in advance and kept for the application. A large one sta
 `start` reads past the body's end, where an outer middleware that has read the body may repeat it or
 report a disconnect. The server's `receive` is never cancelled before the request has ended, because
 gunicorn takes that for a disconnect.
+
+The disconnect of a waiting request thus goes unnoticed behind a body over `SMALL_BODY_BYTES`, or
+one with an `Expect` header. Such a request still runs.
 """
 
 import asyncio

@@ -4,6 +4,9 @@ The application's limit is enforced outside `ShardMiddleware`, in the worker tha
 request. A route can raise that limit, but runs in the owner. The receiving worker cannot simply
 drop its limit, because an owner does not always run the application's outer layers. So the owner
 reports the route's limit before it reads or responds, and the receiving worker applies that.
+
+The owner reads that limit from the scope that it has passed on, so it misses the limit if an inner
+middleware copies the scope. Such a program must wrap the whole application in `ShardMiddleware`.
 """
 
 from collections.abc import Awaitable, Callable

@@ -20,6 +20,8 @@ class Sticky(CookieAttributes):
     several services share a host. `NAME-worker` is enough for a single service. The application can
     see neither, and may replace or delete its own id at any time.
 
+    A cordoned or drained worker takes no new sessions. If no worker takes them, they get 503.
+
     Args:
         cookie: The cookie that holds the id. The middleware also sets routing cookies, named
             `NAME-worker...`, for requests without an id. The options after `header` apply to those.

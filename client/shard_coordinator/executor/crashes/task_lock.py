@@ -3,6 +3,9 @@
 Its user has promised nothing about child processes, so the lock proves nothing from the start of
 one until all its descendants have ended. C code starts its children unseen, so those inherit the
 lock, and end the proof for good once they are noticed.
+
+A child that is older than the executor also ends it for good. The fork server of `multiprocessing`
+is a child too, so a crash waits for the lease for as long as that server runs.
 """
 
 import asyncio

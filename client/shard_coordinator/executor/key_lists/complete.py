@@ -18,6 +18,8 @@ that is assigned here depends on that answer, and on whether its shard has start
 
 A shard ends only once two reads have lacked its key: see `Missing` in `follower.py`. No shard
 starts before the first read, but if that fails or is overdue, all do until a read succeeds.
+
+Versions are compared in memory, so a change while no executor runs ends no park.
 """
 
 import asyncio

@@ -2,6 +2,8 @@
 
 The kernel fills a cgroup with cached files, and drops them before it kills a process. They are
 therefore left out. Shared memory and the files of a tmpfs count, because it cannot drop those.
+
+Only the hard limit is read. `memory.high`, swap and the machine's own memory are ignored.
 """
 
 from pathlib import Path

@@ -465,6 +465,7 @@ class _Mysql(Connection):
         )
         if flush not in _MYSQL_FLUSHES_AT_COMMIT:
             self.unsafe_settings += (f"innodb_flush_log_at_trx_commit={flush}",)
+        # Before MariaDB 10.6 and MySQL 8, a row that is locked outside cannot be skipped.
         if "MariaDB" in version or version.startswith("5."):
             self.lock_shared = "LOCK IN SHARE MODE /*M!100600 SKIP LOCKED */"
         else:

@@ -2,6 +2,9 @@
 
 Each thread has its own connections. All async queries outside of requests run in one thread of
 asgiref. The kit leaves it so, because programs rely on those calls running one at a time.
+
+A plain job uses its thread's connection, which is replaced between runs if it is broken or older
+than `CONN_MAX_AGE`. A plain function of a `Stored` has a broken one replaced before each call.
 """
 
 import asyncio

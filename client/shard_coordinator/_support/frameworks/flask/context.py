@@ -6,6 +6,9 @@ and whatever the program has put in `g`. The new context's `g` therefore borrows
 
 It does not borrow a connection, or a dict of sessions such as that of Flask-SQLAlchemy-Lite,
 because one tenant's commit would save the unfinished work of another.
+
+Async jobs get a session each only if the pool has more connections than `max_concurrent_jobs`, and
+not with Flask-SQLAlchemy 2. Otherwise they may share the executor's session.
 """
 
 import contextvars
