@@ -47,7 +47,10 @@ from coordinator.core.state.prepared import PreparedShards
 from coordinator.core.state.transaction import Transaction
 
 ONCE_MAX: Final = 10_000
-"""Idempotency keys to remember. Retries normally arrive within minutes."""
+"""Idempotency keys to remember. Retries normally arrive within minutes.
+
+All namespaces share them. Storing them per namespace would need a new format, because an older
+leader would not find such a key, and would apply its retry again."""
 
 NAMESPACES_MAX: Final = 1_000
 """Namespaces per cluster. This bounds the leader's work, since each namespace needs its own

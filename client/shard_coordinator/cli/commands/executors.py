@@ -168,6 +168,9 @@ async def drain(
     exits with 3, unless an executor is known to have run there. In an outage, a wait can last for
     `--request-timeout` beyond its timeout.
 
+    Without `balancer.high_mark`, too much load causes only a warning while any executor exceeds its
+    capacity, because the loads may then be in another unit.
+
     Omit `--strict` in a scale-in, which should not depend on other hosts. To go on without a shard
     whose start does not end, park it.
     """

@@ -1,6 +1,7 @@
 """A named pipe that wakes other processes when its owner exits, also across containers.
 
-It proves nothing. It only tells them when to check the owner's lock.
+It proves nothing. It only tells them when to check the owner's lock. A process descriptor would not
+work across containers, and each user has only a few inotify instances.
 """
 
 import asyncio

@@ -3,7 +3,8 @@
 The means of those shards keep following the reports. Frozen means would be simpler, but the work
 may really have ended, and the status and the capacity advice would then show it for ever. The
 former means are kept here instead. A shard gets its own back when it leaves the executor, and
-checkpoints contain them, so that the next leader finds the same loss.
+checkpoints contain them, so that the next leader finds the same loss. If the work has really ended,
+the state thus follows the shards to an executor that replaces this one, until `balance now`.
 
 `balancing/decisions/vanished.py` decides when that state begins and ends.
 """
