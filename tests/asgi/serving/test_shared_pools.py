@@ -316,3 +316,25 @@ async def test_a_patient_client_gets_its_item_after_an_outage(service, fault, la
     asyncio.get_running_loop().call_later(lasts_s, heal)
     reply = await request
     assert (reply.status, reply.body, reply.began_s > lasts_s) == (200, b"1", True)
+
+
+async def test_a_stream_keeps_its_item_while_many_keys_take_turns_to_fail(service):
+    async def parts():
+        yield "1"
+
+    async def take(request: Request):
+        await asyncio.sleep(READ_S)
+        request.state.shard_state["count"] -= 1
+        return StreamingResponse(parts())
+
+    async def change_others(request: Request):
+        for key in map(str, range(100)):
+            async with service.store.use(request.state.shard, key) as counter:
+                counter.value["count"] += 1
+
+    await service.call(change_others)  # loads them
+    request = held(service, take)
+    service.database.is_down, service.database.delay_s = True, 3
+    asyncio.get_running_loop().call_later(100, setattr, service.database, "is_down", False)
+    reply, _ = await asyncio.gather(request, after(2 * READ_S, service.call(change_others)))
+    assert (reply.status, reply.body, reply.began_s > 100) == (200, b"1", True)

@@ -110,10 +110,12 @@ class HeldRead:
         """End the wait once the key's save, or a retry of it, has had no result for so long."""
         while True:
             last_error = entry.error
+            # In an outage, a retry may wait long for its turn among those of other keys.
+            is_attempted = entry.is_writing or last_error is None
             await asyncio.sleep(limit_s)
             if not cache.saver.is_awaited(entry):  # the wait is for another key
                 return
-            if entry.error is last_error and (entry.is_writing or last_error is None):
+            if is_attempted and entry.error is last_error:
                 self.has_timed_out = True
                 self._end_wait(calls.not_confirmed(cache, entry, "saved", limit_s))
                 return
