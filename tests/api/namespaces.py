@@ -14,8 +14,8 @@ from tests.api.client import ApiClient, namespace_name
 
 
 async def create_namespace_with_e1_and_e2(api: ApiClient, keys_on_e1: Iterable[str] = ()) -> str:
-    """Create the executor e1 on the host h1 with these shards, then e2 on h2 with none."""
-    ns_path = await api.create_namespace()
+    """Create e1 on the host h1 with these shards, and e2 on h2 with none. Nothing balances them."""
+    ns_path = await api.create_namespace(balancer={"mode": "off"})
     await api.join(ns_path, "e1", host="h1")
     for key in keys_on_e1:
         await api.look_up_owner(ns_path, key)

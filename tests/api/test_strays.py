@@ -25,7 +25,7 @@ INTERVAL_S = 0.1
 
 async def create_handed_off_shard(api: ApiClient) -> tuple[str, int, int]:
     """Hand the shard "a" from e1 to e2. Return the namespace's path and the old and new epochs."""
-    ns_path = await api.create_namespace(lease_ttl_s=5, heartbeat_interval_s=INTERVAL_S)
+    ns_path = await api.create_namespace(lease_ttl_s=60, heartbeat_interval_s=INTERVAL_S)
     await api.join(ns_path, "e1")
     old_epoch = (await api.look_up_owner(ns_path, "a"))["epoch"]
     await api.join(ns_path, "e2")
@@ -63,8 +63,8 @@ async def test_running_a_released_shard_raises_a_metric_and_an_event(api: ApiCli
         # The event names the former owner in `executor` and the real owner in `target`.
         assert (event["shard"], event["executor"], event["target"]) == ("a", "e1", "e2")
         assert event["detail"] == f"held under epoch {old_epoch}"
-        assert await get_gauge(api, ns_path, "shards_double_owned") == 1
-        assert await get_gauge(api, ns_path, "shards_held_astray") == 1
+        await wait_for_gauge(api, ns_path, "shards_double_owned", value=1)
+        await wait_for_gauge(api, ns_path, "shards_held_astray", value=1)
         # Assignments do not change.
         assert (await api.look_up_owner(ns_path, "a"))["executor"] == "e2"
 

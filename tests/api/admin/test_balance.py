@@ -15,7 +15,6 @@ from coordinator.node import Node
 from tests.api.client import ApiClient, namespace_name
 from tests.api.namespaces import (
     build_shard_report,
-    create_namespace_with_e1_and_e2,
     create_uneven_namespace,
     skip_balancer_warm_up,
 )
@@ -84,7 +83,8 @@ async def test_a_balancer_pass_shows_in_the_status_the_shard_and_the_metrics(
 
 
 async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient):
-    ns_path = await create_namespace_with_e1_and_e2(api)
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", "e2")
     pause = {"reason": "exam", "expires_in_s": 60}
     paused = (await api.post(f"{ns_path}/balance/pause", pause)).body
     assert paused["paused"] is True
@@ -97,7 +97,8 @@ async def test_a_paused_balancer_reports_actor_reason_and_expiry(api: ApiClient)
 
 
 async def test_a_pause_expires(api: ApiClient):
-    ns_path = await create_namespace_with_e1_and_e2(api)
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1", "e2")
     await api.post(f"{ns_path}/balance/pause", {"expires_in_s": 0.05})
     await asyncio.sleep(0.1)
     assert not (await api.get(f"{ns_path}/balance")).body["paused"]
