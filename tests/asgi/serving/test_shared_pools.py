@@ -146,10 +146,11 @@ async def test_writes_that_empty_the_pool_time_out_with_a_hint(has_generator, ca
         connection = share_pool(service)
 
         async def write(request: Request, _: Annotated[None, Depends(connection)]):
+            await asyncio.sleep(READ_S)  # so that all have their connections before the first save
             await counting(service)(request)
 
         replies = await asyncio.gather(*(service.call(write) for _ in range(POOL_SIZE)))
-        assert {(reply.status, reply.took_s < 11) for reply in replies} == {(503, True)}
+        assert {(reply.status, reply.took_s < READ_S + 11) for reply in replies} == {(503, True)}
         await service.cluster.until(lambda: service.database.counts() == {"k": POOL_SIZE})
     assert hints(caplog)
 
