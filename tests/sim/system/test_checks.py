@@ -18,6 +18,7 @@ import pytest
 from coordinator.consensus import ConsensusNode
 from shard_coordinator.executor.shards.runner import ShardRunner
 from tests.sim.system import lines
+from tests.sim.system.ownership import OwnershipChecker
 from tests.sim.system.programs import NAMESPACE
 from tests.sim.system.replicas import ReplicaChecker
 from tests.sim.system.scripted import scripted_scenario, shard_stop_times
@@ -130,6 +131,9 @@ def test_a_failed_save_that_is_not_reported_is_detected(monkeypatch):
     script = [lines.fail_all_callbacks("e1", at_s=6.9, for_s=1.0), lines.drain("e1", at_s=7.0)]
     assert scripted_scenario(script, faults_s=7.0).run().violation is None
     monkeypatch.setattr(ShardRunner, "report_failure", lambda *_: None)
+    assert "is told of a clean stop" in scripted_scenario(script, faults_s=7.0).run().violation
+    # That check comes first, and would hide the one of the operator's events.
+    monkeypatch.setattr(OwnershipChecker, "_check_last_stop", lambda *_: None)
     assert "not reported to the operator" in scripted_scenario(script, faults_s=7.0).run().violation
 
 
