@@ -1,7 +1,8 @@
 """The order in which `shardctl` prints the fields of one item, with related ones together.
 
-A response has its fields in the order in which they were added, so that the positional arguments of
-the library's views stay. Fields that are not listed here follow in that order.
+A response has the field order of the library's view, where each new field goes last so that
+positional arguments keep their meaning. Fields that are not listed here are printed after those
+that are, in the response's order.
 """
 
 from typing import Final
