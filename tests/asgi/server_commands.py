@@ -2,6 +2,8 @@
 
 import dataclasses
 
+from tests.packages import install
+
 GUNICORN = "gunicorn -w {workers} -b 127.0.0.1:{port} --no-control-socket --graceful-timeout 60 -k "
 
 
@@ -18,6 +20,12 @@ class Server:
     patient_options: str = ""  # keep its own limits from ending a scene on a busy machine
     reloads_one_worker_by_file: bool = False  # it has no supervisor for SIGHUP with one worker
     buffers_uploads: bool = False
+    advised_release: str = ""  # a requirement, if the manual advises against the latest release
+
+    def install_advised_release(self, folder):
+        """Make `python -m` in `folder` start the release that the manual advises."""
+        if self.advised_release:
+            install(folder, "--no-deps", self.advised_release)
 
 
 SERVERS = {
@@ -36,6 +44,9 @@ SERVERS = {
     "hypercorn": Server(
         "hypercorn -w {workers} -b 127.0.0.1:{port} --graceful-timeout 60",
         recycling_options="--max-requests 300",
+        # Also without the middleware, 0.19.2 skips background tasks, and closes open requests at a
+        # stop. Tests that depend on neither run the latest release.
+        advised_release="hypercorn==0.18.*",
     ),
     "granian": Server(
         "granian --interface asgi --workers {workers} --port {port} --respawn-interval 0",

@@ -72,6 +72,7 @@ class Service:
 
     async def start(self, server, options):
         self.server = server
+        server.install_advised_release(self.servers.folder)
         (self.servers.folder / "journal").touch()
         (self.servers.folder / "app.py").write_text(
             "from tests.asgi.counters import create_app\napp = create_app()\n"
@@ -350,6 +351,7 @@ async def test_clients_are_no_worse_off_than_without_the_middleware(
     workers: WebWorkers, servers: Servers, name
 ):
     server, servers.endpoints = SERVERS[name], workers.endpoints[0]
+    server.install_advised_release(servers.folder)
     for mode in ("keyed", "sticky"):
         policy = {"initial_hold_s": 0.0, "balancer": {"mode": "off"}}
         await workers.operator.create_namespace(mode, policy=policy)
