@@ -90,7 +90,7 @@ def test_the_slow_requests_beside_a_hot_key_match():
     assert f"| {ours} of the other keys' requests are slow or fail, against {hashing} with" in row
     hashing, bounded_in_pool, default, limited = cells("skew", "A pool: other keys")
     assert f"it is {limited} with `max_concurrent_requests`, and {default} without" in row
-    assert f"without, against {hashing}." in row
+    assert f"without, against {hashing} with hashing." in row
     assert f"win**, with {bounded} and {bounded_in_pool}." in row
 
 
