@@ -128,6 +128,7 @@ def test_a_part_of_the_kit_loads_only_its_declared_dependencies(part, its_depend
     by_part = {}
     for name in modules_in("shard_coordinator", ROOT / "client"):
         package = name.removeprefix("shard_coordinator.").partition(".")[0]
+        package = "asgi" if name == "shard_coordinator.link.identity" else package
         by_part.setdefault(package if package in NEED_MORE else "base", []).append(name)
     by_part["testing"].remove("shard_coordinator.testing.node")  # loaded when a cluster starts
     allowed = third_party_loaded_by(f"{KIT_DEPENDENCIES}\n{its_dependencies}")

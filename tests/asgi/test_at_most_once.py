@@ -15,13 +15,13 @@ from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest, OwnerError, OwnerLostError, forward
 from shard_coordinator.asgi.incoming import serve_forwarded
-from shard_coordinator.asgi.link.channels import WINDOW_BYTES, Kind, Link
-from shard_coordinator.asgi.link.control import Control
-from shard_coordinator.asgi.link.health import PeerHealth
-from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.link.channels import WINDOW_BYTES, Kind, Link
+from shard_coordinator.link.control import Control
+from shard_coordinator.link.health import PeerHealth
+from shard_coordinator.link.identity import Credentials
 from tests.asgi.sticky_sessions import begin_session_on, start_sticky_worker
 from tests.asgi.workers import WebWorkers
 from tests.waiting import until

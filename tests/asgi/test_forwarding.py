@@ -30,7 +30,7 @@ from starlette.middleware.gzip import GZipMiddleware
 
 from shard_coordinator import Misdirected
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.link.channels import Channel, Kind
+from shard_coordinator.link.channels import Channel, Kind
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until

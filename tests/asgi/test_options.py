@@ -16,9 +16,9 @@ from fastapi import FastAPI
 
 from shard_coordinator import Executor, SqlStore, errors
 from shard_coordinator.asgi import ShardMiddleware, middleware
-from shard_coordinator.asgi.link.addresses import PeerAddress, read_address
 from shard_coordinator.asgi.options import ExecutorOptions
 from shard_coordinator.asgi.worker import worker
+from shard_coordinator.link.addresses import PeerAddress, read_address
 from shard_coordinator.network import proxies
 from shard_coordinator.network.connection import Access
 from tests.client.scripted import scripted_server

@@ -10,9 +10,9 @@ import msgspec
 import pytest
 
 from shard_coordinator.asgi import Sticky
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.sessions.ids import SessionReader, tag_of
 from shard_coordinator.asgi.sessions.placement import Load
+from shard_coordinator.link.control import Control
 from tests.compat.compare import lost_or_changed_values
 from tests.compat.release import read_fixture_of_each_release, versions_and_keys
 

@@ -8,7 +8,7 @@ from urllib.parse import quote
 
 from coordinator.config.settings import url_error
 from shard_coordinator._support.parsing.hosts import split_address
-from shard_coordinator.asgi.link.addresses import (
+from shard_coordinator.link.addresses import (
     PeerAddress,
     WorkerAddress,
     endpoint_of,
@@ -125,7 +125,7 @@ TARGETS: Final = {
     ),
     "worker_address": Target(
         fuzz_worker_address,
-        ("shard_coordinator.asgi.link.addresses", "urllib.parse"),
+        ("shard_coordinator.link.addresses", "urllib.parse"),
         [
             *(str(WorkerAddress(host, 9, bytes(range(32)))).encode() for host in ("::1", "a.b")),
             b"http://10.0.0.1:8000",

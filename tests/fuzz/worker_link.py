@@ -20,15 +20,15 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import forward
 from shard_coordinator.asgi.incoming import serve_forwarded
-from shard_coordinator.asgi.link.channels import Kind
-from shard_coordinator.asgi.link.control import Control
-from shard_coordinator.asgi.link.health import PeerHealth
-from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.asgi.link.portable import describe_error
 from shard_coordinator.asgi.link.server import PeerServer
-from shard_coordinator.asgi.link.wire import Wire
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.link.channels import Kind
+from shard_coordinator.link.control import Control
+from shard_coordinator.link.health import PeerHealth
+from shard_coordinator.link.identity import Credentials, Purpose
+from shard_coordinator.link.portable import describe_error
+from shard_coordinator.link.wire import Wire
 from shard_coordinator.wire.protocol import RoutedExecutor
 from tests.fuzz.target import Target, run
 from tests.fuzz.targets import split_into_reads
@@ -289,7 +289,7 @@ def request(key: str, scope: dict[str, Any] = HTTP, first: object = None) -> lis
 UPLOAD: Final = {"type": "http.request", "body": b"x", "more_body": True}
 FAILURE: Final = {"text": "x", **describe_error(KeyError("k"))}
 MODULES: Final = tuple(
-    f"shard_coordinator.asgi.{one}" for one in ("link", "incoming", "forwarding")
+    f"shard_coordinator.{one}" for one in ("link", "asgi.link", "asgi.incoming", "asgi.forwarding")
 )
 TARGETS: Final = {
     "link_handshake": Target(

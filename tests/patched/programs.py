@@ -86,21 +86,23 @@ def links():
     patch("first")
     import asyncio
 
-    from shard_coordinator.asgi.link import peers, server, unix
-    from shard_coordinator.asgi.link.identity import Credentials
+    from shard_coordinator.asgi.link.peers import PeerClient
+    from shard_coordinator.asgi.link.server import PeerServer
+    from shard_coordinator.link import peers, server, unix
+    from shard_coordinator.link.identity import Credentials
 
     patch("imported")
     unix.HAS_UNIX_LINKS = False
     peers.CONNECT_TIMEOUT_S = server.CONNECT_TIMEOUT_S = 60
     proofs = []
 
-    class Server(server.PeerServer):
+    class Server(PeerServer):
         async def _check_caller(self, _name, proof, *_):
             proofs.append(proof)
             return "", "no member"
 
     async def main():
-        client, listener = peers.PeerClient(Credentials()), Server(Credentials(), None, None, None)
+        client, listener = PeerClient(Credentials()), Server(Credentials(), None, None, None)
         address = await listener.listen("127.0.0.1", 0)
         other = Credentials().address("127.0.0.1", peers.WorkerAddress.parse(address).port)
         patch("created")
@@ -181,8 +183,8 @@ def sentry(*urls):
     from sentry_sdk.integrations.asyncio import AsyncioIntegration
 
     from shard_coordinator import Operator, errors
-    from shard_coordinator.asgi.link.identity import Credentials
     from shard_coordinator.asgi.link.peers import PeerClient
+    from shard_coordinator.link.identity import Credentials
 
     events, reported = [], []
 

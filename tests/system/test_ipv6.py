@@ -161,7 +161,7 @@ def test_a_worker_registers_its_lasting_address_instead_of_a_temporary_one():
         ip link set eth0 up && ip link set other up
         ip address add fd00::1/64 dev eth0 mngtmpaddr nodad
         until ip route get fd00::2 | grep src | grep -qv 'src fd00::1 '; do sleep 0.1; done
-        {sys.executable} -c 'from shard_coordinator.asgi.link.own_ip import local_ip
+        {sys.executable} -c 'from shard_coordinator.link.own_ip import local_ip
 import asyncio
 print(asyncio.run(local_ip(["http://[fd00::2]:7070"])))'
     """

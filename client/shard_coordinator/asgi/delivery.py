@@ -31,12 +31,12 @@ from shard_coordinator.asgi.forwarding import (
     portable_scope,
 )
 from shard_coordinator.asgi.keys import ClientLeftError
-from shard_coordinator.asgi.link.channels import Link
 from shard_coordinator.asgi.link.scope_identity import NOT_SENT
 from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
 from shard_coordinator.asgi.worker.worker import Worker
+from shard_coordinator.link.channels import Link
 from shard_coordinator.network import proxies
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import wait_for_shard

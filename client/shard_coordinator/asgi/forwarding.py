@@ -17,8 +17,6 @@ from shard_coordinator.asgi.base.messages import (
 )
 from shard_coordinator.asgi.base.record import RECORD, RequestRecord, is_long_poll, record_of
 from shard_coordinator.asgi.exchange import Exchange, ResponseInterrupted
-from shard_coordinator.asgi.link.channels import Channel, Kind, Link
-from shard_coordinator.asgi.link.portable import plain_items, rebuild_error
 from shard_coordinator.asgi.link.scope_identity import (
     NAMES,
     NOT_SENT,
@@ -38,6 +36,8 @@ from shard_coordinator.asgi.servers.body_limit import (
 )
 from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.link.channels import Channel, Kind, Link
+from shard_coordinator.link.portable import plain_items, rebuild_error
 
 # The kit's keys in the scope that is sent. Workers of the last release use the same ones.
 _STORED_KEY: Final = "shard_coordinator.key"

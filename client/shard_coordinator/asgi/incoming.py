@@ -11,12 +11,12 @@ from shard_coordinator.asgi.base.record import is_long_poll, needs_slot, record_
 from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.asgi.exchange import ResponseInterrupted
 from shard_coordinator.asgi.forwarding import ForwardedRequest
-from shard_coordinator.asgi.link.channels import Channel, Kind
-from shard_coordinator.asgi.link.control import Control
-from shard_coordinator.asgi.link.portable import describe_error
 from shard_coordinator.asgi.serving.local_shards import LocalShards
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
+from shard_coordinator.link.channels import Channel, Kind
+from shard_coordinator.link.control import Control
+from shard_coordinator.link.portable import describe_error
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import Switchboard
 

@@ -8,11 +8,13 @@ from types import SimpleNamespace
 import pytest
 
 from shard_coordinator import Misdirected
-from shard_coordinator.asgi.link import own_ip, peers, server, unix
-from shard_coordinator.asgi.link.addresses import WorkerAddress
-from shard_coordinator.asgi.link.health import PeerHealth
-from shard_coordinator.asgi.link.identity import Credentials
-from shard_coordinator.asgi.link.own_ip import local_ip
+from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.asgi.link.server import PeerServer
+from shard_coordinator.link import own_ip, peers, server, unix
+from shard_coordinator.link.addresses import WorkerAddress
+from shard_coordinator.link.health import PeerHealth
+from shard_coordinator.link.identity import Credentials
+from shard_coordinator.link.own_ip import local_ip
 from tests.dns import StubDns
 from tests.waiting import PATIENCE_S
 
@@ -52,7 +54,7 @@ async def test_a_link_reaches_a_worker_at_its_second_address(dns, monkeypatch, f
     router = SimpleNamespace(executors=lambda: table)
 
     async def listen(ip, port):
-        worker = server.PeerServer(Credentials(), router, PeerHealth(), None)
+        worker = PeerServer(Credentials(), router, PeerHealth(), None)
         stack.push_async_callback(worker.close)
         return await worker.listen(ip, port, "worker")
 
@@ -63,7 +65,7 @@ async def test_a_link_reaches_a_worker_at_its_second_address(dns, monkeypatch, f
             stack.enter_context(socket.create_server(("127.0.0.2", port)))
         elif first == "has another worker":
             await listen("127.0.0.2", port)
-        client = peers.PeerClient(caller)
+        client = PeerClient(caller)
         stack.push_async_callback(client.close)
         assert (await client.link(address, "b")).is_open
 
@@ -71,7 +73,7 @@ async def test_a_link_reaches_a_worker_at_its_second_address(dns, monkeypatch, f
 @pytest.mark.usefixtures("dns")
 async def test_a_link_that_waits_for_dns_says_so(monkeypatch):
     monkeypatch.setattr(peers, "CONNECT_TIMEOUT_S", 0.05)
-    client = peers.PeerClient(Credentials())
+    client = PeerClient(Credentials())
     with pytest.raises(Misdirected, match="the DNS lookup of slow got no response"):
         await client.link(Credentials().address("slow", 1), "b")
     await client.close()

@@ -23,10 +23,10 @@ import pytest
 from shard_coordinator import Misdirected
 from shard_coordinator._support import private_folder
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.link import identity, unix
-from shard_coordinator.asgi.link.identity import Credentials, Purpose, WorkerNumber, claim_port
 from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.asgi.link.wire import Wire
+from shard_coordinator.link import identity, unix
+from shard_coordinator.link.identity import Credentials, Purpose, WorkerNumber, claim_port
+from shard_coordinator.link.wire import Wire
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
 from tests.ports import free_port, free_port_pair

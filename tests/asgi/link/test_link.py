@@ -20,12 +20,14 @@ import uvloop
 
 from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.forwarding import forward
-from shard_coordinator.asgi.link import channels as channels_module
-from shard_coordinator.asgi.link import peers, server, unix, wire
-from shard_coordinator.asgi.link.channels import Kind, Link
-from shard_coordinator.asgi.link.health import TICK_S, PeerHealth
-from shard_coordinator.asgi.link.identity import Credentials
-from shard_coordinator.asgi.link.wire import Wire
+from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.asgi.link.server import PeerServer
+from shard_coordinator.link import channels as channels_module
+from shard_coordinator.link import peers, server, unix, wire
+from shard_coordinator.link.channels import Kind, Link
+from shard_coordinator.link.health import TICK_S, PeerHealth
+from shard_coordinator.link.identity import Credentials
+from shard_coordinator.link.wire import Wire
 from tests.asgi.workers import WebWorkers
 from tests.client.handles import ManualClock
 from tests.waiting import until
@@ -205,8 +207,8 @@ def test_a_worker_serves_each_kind_of_link_on_both_event_loops(run, kind, monkey
         caller = Credentials()
         table = {"b": SimpleNamespace(address=caller.address("127.0.0.1", 1))}
         router = SimpleNamespace(executors=lambda: table)
-        owner = server.PeerServer(Credentials(), router, PeerHealth(), echo)
-        client, address = peers.PeerClient(caller), await owner.listen("127.0.0.1", 0)
+        owner = PeerServer(Credentials(), router, PeerHealth(), echo)
+        client, address = PeerClient(caller), await owner.listen("127.0.0.1", 0)
         link = await client.link(address, "b")
         assert await link.open("request").get() == (Kind.END, "request")
         await owner.close()

@@ -8,7 +8,7 @@ import asyncio
 
 import pytest
 
-from shard_coordinator.asgi.link import unix
+from shard_coordinator.link import unix
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.ports import free_port
 from tests.waiting import until

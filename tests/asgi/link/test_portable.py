@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from shard_coordinator.asgi.link.portable import describe_error, rebuild_error
+from shard_coordinator.link.portable import describe_error, rebuild_error
 
 
 def test_an_exception_is_rebuilt_as_its_nearest_importable_class():

@@ -13,7 +13,7 @@ from fastapi import BackgroundTasks, FastAPI, Request
 from fastapi.responses import StreamingResponse
 
 from shard_coordinator.asgi import ShardMiddleware, Sticky
-from shard_coordinator.asgi.link.channels import Channel
+from shard_coordinator.link.channels import Channel
 from tests.asgi.workers import WebWorkers
 from tests.clock import idle_time
 from tests.docs.matching.hosts import manuals_service

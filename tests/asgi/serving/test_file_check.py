@@ -8,9 +8,9 @@ import pytest
 
 from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware, incoming
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.serving import file_check
 from shard_coordinator.asgi.serving.file_check import Answer, Stage, deciding_answer
+from shard_coordinator.link.control import Control
 from shard_coordinator.stored.database.marks import Marks
 from tests.asgi.stored_app import build_app
 from tests.asgi.workers import executor_name

@@ -9,8 +9,8 @@ from fastapi import WebSocket, WebSocketDisconnect
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.link import channels
 from shard_coordinator.executor.deadlines import MESSAGE_S
+from shard_coordinator.link import channels
 from tests.asgi.rooms import open_rooms
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE

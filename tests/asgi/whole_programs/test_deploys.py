@@ -15,9 +15,9 @@ from fastapi import FastAPI, Request
 from shard_coordinator import Misdirected
 from shard_coordinator.asgi import ShardMiddleware
 from shard_coordinator.asgi.link import members
-from shard_coordinator.asgi.link.identity import Credentials
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.worker import worker
+from shard_coordinator.link.identity import Credentials
 from tests.asgi.workers import WebWorkers, executor_name
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until

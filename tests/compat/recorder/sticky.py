@@ -6,9 +6,9 @@ This runs inside an unpacked release. `test_sticky.py` presents the ids to the c
 import msgspec
 
 from shard_coordinator.asgi import Sticky
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.sessions.ids import SessionReader, tag_of
 from shard_coordinator.asgi.sessions.placement import Load
+from shard_coordinator.link.control import Control
 
 LINK_KEYS = [Control.NEW_SESSION, Control.EXISTING_SESSION, Control.LOAD]
 ADDRESS = "10.0.0.1:7000"

@@ -14,7 +14,7 @@ from starlette.routing import Route
 
 from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware
-from shard_coordinator.asgi.link import unix
+from shard_coordinator.link import unix
 
 
 async def count(request):

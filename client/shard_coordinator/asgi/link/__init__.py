@@ -1,6 +1,1 @@
-"""The connections between workers, over which they forward requests.
-
-`peers` opens connections and `server` accepts them, and `identity` proves who is at each end.
-`wire` carries bytes over one socket, and `channels` puts many requests on it. `health` decides
-which connections respond, and `repair` acts on the others.
-"""
+"""What only web workers add to a link: who may open one, and the scope's identity."""

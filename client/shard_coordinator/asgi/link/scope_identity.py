@@ -17,7 +17,7 @@ from functools import partial
 from typing import Any, Final, NoReturn
 
 from shard_coordinator.asgi.base.messages import Scope
-from shard_coordinator.asgi.link.portable import plain_items
+from shard_coordinator.link.portable import plain_items
 
 NAMES: Final = frozenset({"user", "auth", "session"})
 # In the scope: those of `NAMES` that were not sent, and whether each is a lazy object of Django.

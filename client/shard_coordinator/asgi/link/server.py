@@ -1,27 +1,18 @@
-"""The private port, on which a worker accepts links. `peers` describes the handshake."""
+"""A web worker's private port. `peers` describes the handshake."""
 
-import asyncio
-import contextlib
-import logging
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
-from shard_coordinator._support.forks import close_in_children
-from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.asgi.link import unix
-from shard_coordinator.asgi.link.channels import Channel, Kind, Link
-from shard_coordinator.asgi.link.health import PeerHealth
-from shard_coordinator.asgi.link.identity import Credentials, Purpose
 from shard_coordinator.asgi.link.members import Members
-from shard_coordinator.asgi.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
+from shard_coordinator.link.channels import Channel, Kind
+from shard_coordinator.link.health import PeerHealth
+from shard_coordinator.link.identity import Credentials, Purpose
+from shard_coordinator.link.server import LinkServer
+from shard_coordinator.link.wire import Wire
 from shard_coordinator.routing.router import Router
 
-_log: Final = logging.getLogger("shard_coordinator.asgi")
 
-_GOODBYE_TIMEOUT_S: Final = 2.0
-
-
-class PeerServer:
+class PeerServer(LinkServer):
     """Accepts links from the workers that are, or recently were, registered in the namespace."""
 
     def __init__(
@@ -31,90 +22,19 @@ class PeerServer:
         health: PeerHealth,
         serve: Callable[[Channel, Any], Coroutine[Any, Any, None]],
     ) -> None:
-        self._credentials: Final = credentials
+        super().__init__(health)
+        self._credentials = credentials
         self._members: Final = Members(router)
-        self._health: Final = health
         self._serve: Final = serve
-        self._loop: Final = asyncio.get_running_loop()
-        self._servers: Final[list[asyncio.Server]] = []
-        self._links: Final[dict[Link, asyncio.Future[None]]] = {}  # done when the link has ended
-        self._connections: Final[set[asyncio.Task[None]]] = set()
-        self._requests: Final[set[asyncio.Task[None]]] = set()
-        self._is_closing = False
 
-    async def listen(
-        self, host: str, port: int, advertise_host: str | None = None, advertise_port: int = 0
-    ) -> str:
-        """Open the port and the Unix socket, and return the address to register."""
-        context = self._credentials.server_context()
-        context.set_alpn_protocols([PROTOCOL])
-
-        def create_wire() -> Wire:
-            return Wire(self._connected)
-
-        self._servers.append(await self._loop.create_server(create_wire, host, port, ssl=context))
-        host, port = self._servers[0].sockets[0].getsockname()[:2]
-        address = self._credentials.address(advertise_host or host, advertise_port or port)
-        if unix.HAS_UNIX_LINKS:
-            try:
-                self._servers.append(
-                    await self._loop.create_unix_server(create_wire, unix.socket_name(address))
-                )
-            except OSError as error:  # a sandbox may forbid it, and the port is enough
-                _log.debug("peer_socket_unavailable error=%s", error)
-        close_in_children(self, (s.fileno() for server in self._servers for s in server.sockets))
-        return address
-
-    async def close(self) -> None:
-        """Close the port, after the other workers have learned which requests to retry."""
-        self._is_closing = True
-        await asyncio.sleep(0)  # a task that is cancelled before it starts would reject nothing
-        await cancel_tasks(self._requests)
-        for link in self._links:
-            link.say_goodbye()
-        if self._links:
-            await asyncio.wait(self._links.values(), timeout=_GOODBYE_TIMEOUT_S)
-        for server in self._servers:
-            server.close()
-        await cancel_tasks(self._connections)
-
-    def _connected(self, wire: Wire) -> None:
-        if self._is_closing or wire.has_other_protocol:
-            wire.transport.abort()
-        else:
-            task = asyncio.create_task(self._accept(wire))
-            self._connections.add(task)
-            task.add_done_callback(self._connections.discard)
-            task.add_done_callback(lambda _: wire.abort())
-
-    async def _accept(self, wire: Wire) -> None:
-        with contextlib.suppress(OSError):  # the caller reports it
-            async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                name, proof = await wire.read_handshake()
-            purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
-            caller, refusal = await self._check_caller(name, proof, purpose)
-            if refusal:
-                wire.write_handshake(refusal, "")
-                await wire.close()
-                return
-            wire.write_handshake("", self._credentials.proof_for(caller, Purpose.RESPONSE))
-            await self._keep(wire.open_link(self._open), self._health.watch_incoming(wire))
-
-    async def _check_caller(self, name: str, proof: str, purpose: Purpose) -> tuple[str, str]:
-        """Return the caller's address, and why it gets no link, or nothing."""
+    async def _check_caller(self, wire: Wire, name: str, proof: str) -> tuple[str, str]:
+        purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
         caller = await self._members.find(
             name, lambda address: self._credentials.accepts(proof, address, purpose)
         )
         if caller is None:
             return "", "not a registered worker of this namespace"
-        return caller, "this worker is exiting" if self._is_closing else ""
-
-    async def _keep(self, link: Link, until_ended: Awaitable[None]) -> None:
-        self._links[link] = self._loop.create_future()
-        try:
-            await until_ended
-        finally:
-            self._links.pop(link).set_result(None)
+        return self._credentials.proof_for(caller, Purpose.RESPONSE), ""
 
     def _open(self, channel: Channel, request: object) -> None:
         if self._is_closing:

@@ -8,7 +8,7 @@ from typing import Final
 
 from shard_coordinator.asgi.base.messages import Scope, Send
 from shard_coordinator.asgi.exchange import Exchange
-from shard_coordinator.asgi.link.channels import Channel
+from shard_coordinator.link.channels import Channel
 
 
 class ForwardedPoll(Exchange):

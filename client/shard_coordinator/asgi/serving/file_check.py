@@ -19,11 +19,11 @@ from collections.abc import Callable, Iterable, Mapping
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.link.addresses import host_of
-from shard_coordinator.asgi.link.channels import Kind
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.link.addresses import host_of
+from shard_coordinator.link.channels import Kind
+from shard_coordinator.link.control import Control
 from shard_coordinator.routing.router import Router
 from shard_coordinator.stored.database.marks import Marks
 

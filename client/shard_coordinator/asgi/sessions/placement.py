@@ -20,10 +20,10 @@ from typing import Final, Protocol
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.asgi.sessions.ids import SessionId, tag_of
+from shard_coordinator.link.control import Control
 from shard_coordinator.routing.router import Router
 
 Forward = Callable[[str, str], Awaitable[None]]

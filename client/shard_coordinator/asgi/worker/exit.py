@@ -15,7 +15,6 @@ from collections.abc import Callable
 from typing import Final, Protocol
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.link.health import TICK_S
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.asgi.serving.local_shards import LocalShards
@@ -23,6 +22,7 @@ from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.asgi.worker.limits import TimeLimits
 from shard_coordinator.executor.deadlines import MESSAGE_S, QUICK_MESSAGE_S
+from shard_coordinator.link.health import TICK_S
 from shard_coordinator.routing.router import Router
 
 # A server still accepts requests just after a signal, and there may be no other worker for them.

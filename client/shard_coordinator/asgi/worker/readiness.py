@@ -10,8 +10,8 @@ import random
 from collections.abc import Sequence
 from typing import Final
 
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
+from shard_coordinator.link.control import Control
 from shard_coordinator.routing.router import Router
 from shard_coordinator.stored.health import StoreHealth
 

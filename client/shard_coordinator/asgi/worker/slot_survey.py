@@ -10,11 +10,11 @@ import logging
 from typing import Final
 
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.asgi.link.addresses import host_of
-from shard_coordinator.asgi.link.channels import Kind
-from shard_coordinator.asgi.link.control import Control
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.link.addresses import host_of
+from shard_coordinator.link.channels import Kind
+from shard_coordinator.link.control import Control
 from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")

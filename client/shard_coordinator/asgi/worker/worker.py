@@ -24,13 +24,7 @@ from shard_coordinator.asgi.admission.turn_queue import TurnQueue
 from shard_coordinator.asgi.admission.turns import Turns
 from shard_coordinator.asgi.base.messages import App, Scope
 from shard_coordinator.asgi.incoming import serve_forwarded
-from shard_coordinator.asgi.link.addresses import PeerAddress
-from shard_coordinator.asgi.link.channels import Link
-from shard_coordinator.asgi.link.health import TICK_S
-from shard_coordinator.asgi.link.identity import Credentials, WorkerNumber, claim_port
-from shard_coordinator.asgi.link.own_ip import local_ip
 from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.asgi.link.repair import LinkRepair
 from shard_coordinator.asgi.link.server import PeerServer
 from shard_coordinator.asgi.servers.listeners import Listener, find_listeners
 from shard_coordinator.asgi.serving.file_check import FileCheck
@@ -57,6 +51,12 @@ from shard_coordinator.executor.key_lists.creation import router_access
 from shard_coordinator.executor.session.cut_off import CutOff
 from shard_coordinator.executor.session.health_check import HealthCheck, HealthFunction
 from shard_coordinator.executor.session.profile import default_host
+from shard_coordinator.link.addresses import PeerAddress
+from shard_coordinator.link.channels import Link
+from shard_coordinator.link.health import TICK_S
+from shard_coordinator.link.identity import Credentials, WorkerNumber, claim_port
+from shard_coordinator.link.own_ip import local_ip
+from shard_coordinator.link.repair import LinkRepair
 from shard_coordinator.network import proxies
 from shard_coordinator.network.endpoints import LOCAL, parse_endpoints
 from shard_coordinator.network.environment import connection_variables, read_endpoints

@@ -21,7 +21,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.private_folder import private_folder
 from shard_coordinator._support.secret_values import Secret, SecretBytes
-from shard_coordinator.asgi.link.addresses import PORT_MAX, WorkerAddress
+from shard_coordinator.link.addresses import PORT_MAX, WorkerAddress
 from shard_coordinator.network.tls_contexts import StandardContext
 
 _WORKERS_MAX: Final = 4096

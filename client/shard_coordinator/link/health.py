@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator.asgi.link.addresses import endpoint_of
-from shard_coordinator.asgi.link.wire import Wire
+from shard_coordinator.link.addresses import endpoint_of
+from shard_coordinator.link.wire import Wire
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

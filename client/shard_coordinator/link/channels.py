@@ -11,14 +11,15 @@ import math
 import sys
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, MutableMapping
 from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.asgi.base.messages import Message, Scope
-from shard_coordinator.asgi.link.control import Control
-from shard_coordinator.asgi.link.portable import to_builtin
+from shard_coordinator.link.control import Control
+from shard_coordinator.link.portable import to_builtin
+
+Message = MutableMapping[str, Any]  # of ASGI
 
 # Unread bytes per channel and direction, so that a slow client delays only its own request.
 WINDOW_BYTES: Final = 256 * 1024
@@ -164,7 +165,7 @@ class Channel:
             scope = {"headers": [], "channel": self._number}
             self._link.open((Control.END_POLL, scope, None)).close(Kind.ABORT)
 
-    def end_named_poll(self, scope: Scope) -> None:
+    def end_named_poll(self, scope: Message) -> None:
         """Act on the `Control.END_POLL` that has opened this channel."""
         if (poll := self._link.channels.get(scope["channel"])) is not None:
             poll._set_unwanted()  # noqa: SLF001 - same class

@@ -8,16 +8,17 @@ or behind a firewall. Only the coordinator can tell which, so heartbeats report 
 import asyncio
 import logging
 import math
-from typing import Final
+from collections.abc import Mapping
+from typing import Any, Final, Protocol
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.asgi.link.addresses import endpoint_of, host_of
-from shard_coordinator.asgi.link.channels import Kind, Link
-from shard_coordinator.asgi.link.control import Control
-from shard_coordinator.asgi.link.peers import PeerClient
-from shard_coordinator.asgi.link.wire import Wire
-from shard_coordinator.routing.router import Router
+from shard_coordinator.link.addresses import endpoint_of, host_of
+from shard_coordinator.link.channels import Kind, Link
+from shard_coordinator.link.control import Control
+from shard_coordinator.link.peers import LinkClient
+from shard_coordinator.link.wire import Wire
+from shard_coordinator.wire.protocol import RoutedExecutor
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
@@ -27,10 +28,23 @@ _REFRESH_S: Final = 12.0  # longer than the default lease, after which a lost wo
 _WATCHED_MAX: Final = 32
 
 
+class Table(Protocol):
+    """The part of a `Router` that a repair uses."""
+
+    def owner(self, key: str) -> Any:
+        """Return the `Owner`, or None."""
+
+    def executors(self) -> Mapping[str, RoutedExecutor]:
+        """Return the executors by name."""
+
+    def refresh(self) -> object:
+        """Request the whole table."""
+
+
 class LinkRepair:
     """Repairs one worker's links. The worker calls `tick` after each `PeerHealth.tick`."""
 
-    def __init__(self, router: Router, peers: PeerClient) -> None:
+    def __init__(self, router: Table, peers: LinkClient) -> None:
         self._router: Final = router
         self._peers: Final = peers
         self._health: Final = peers.health

@@ -8,8 +8,8 @@ import struct
 import sys
 from typing import Final
 
-from shard_coordinator.asgi.link.addresses import WorkerAddress
-from shard_coordinator.asgi.link.wire import Wire
+from shard_coordinator.link.addresses import WorkerAddress
+from shard_coordinator.link.wire import Wire
 
 HAS_UNIX_LINKS: Final = sys.platform == "linux"
 _UCRED: Final = struct.Struct("iII")  # a process id, a user id and a group id

@@ -12,7 +12,7 @@ import msgspec
 
 from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.secret_values import Secret
-from shard_coordinator.asgi.link.channels import EMPTY_BATCH, Link, OnOpen
+from shard_coordinator.link.channels import EMPTY_BATCH, Link, OnOpen
 
 PROTOCOL: Final = "shard-link/2"  # for ALPN
 CONNECT_TIMEOUT_S: Final = 3.0  # including the handshake

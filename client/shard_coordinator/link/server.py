@@ -1,0 +1,109 @@
+"""The private port, on which a worker accepts links. `peers` describes the handshake."""
+
+import abc
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable
+from typing import TYPE_CHECKING, Final
+
+from shard_coordinator._support.forks import close_in_children
+from shard_coordinator._support.tasks import cancel_tasks
+from shard_coordinator.link import unix
+from shard_coordinator.link.channels import Channel, Link
+from shard_coordinator.link.health import PeerHealth
+from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
+
+if TYPE_CHECKING:  # it needs `cryptography`
+    from shard_coordinator.link.identity import Credentials
+
+_log: Final = logging.getLogger("shard_coordinator.asgi")
+
+_GOODBYE_TIMEOUT_S: Final = 2.0
+
+
+class LinkServer(abc.ABC):
+    """Accepts links. A subclass decides from whom, and serves their requests."""
+
+    _credentials: Credentials
+
+    def __init__(self, health: PeerHealth) -> None:
+        self._health: Final = health
+        self._loop: Final = asyncio.get_running_loop()
+        self._servers: Final[list[asyncio.Server]] = []
+        self._links: Final[dict[Link, asyncio.Future[None]]] = {}  # done when the link has ended
+        self._connections: Final[set[asyncio.Task[None]]] = set()
+        self._requests: Final[set[asyncio.Task[None]]] = set()
+        self._is_closing = False
+
+    async def listen(
+        self, host: str, port: int, advertise_host: str | None = None, advertise_port: int = 0
+    ) -> str:
+        """Open the port and the Unix socket, and return the address to register."""
+        context = self._credentials.server_context()
+        context.set_alpn_protocols([PROTOCOL])
+
+        def create_wire() -> Wire:
+            return Wire(self._connected)
+
+        self._servers.append(await self._loop.create_server(create_wire, host, port, ssl=context))
+        host, port = self._servers[0].sockets[0].getsockname()[:2]
+        address = self._credentials.address(advertise_host or host, advertise_port or port)
+        if unix.HAS_UNIX_LINKS:
+            try:
+                self._servers.append(
+                    await self._loop.create_unix_server(create_wire, unix.socket_name(address))
+                )
+            except OSError as error:  # a sandbox may forbid it, and the port is enough
+                _log.debug("peer_socket_unavailable error=%s", error)
+        close_in_children(self, (s.fileno() for server in self._servers for s in server.sockets))
+        return address
+
+    async def close(self) -> None:
+        """Close the port, after the other workers have learned which requests to retry."""
+        self._is_closing = True
+        await asyncio.sleep(0)  # a task that is cancelled before it starts would reject nothing
+        await cancel_tasks(self._requests)
+        for link in self._links:
+            link.say_goodbye()
+        if self._links:
+            await asyncio.wait(self._links.values(), timeout=_GOODBYE_TIMEOUT_S)
+        for server in self._servers:
+            server.close()
+        await cancel_tasks(self._connections)
+
+    def _connected(self, wire: Wire) -> None:
+        if self._is_closing or wire.has_other_protocol:
+            wire.transport.abort()
+        else:
+            task = asyncio.create_task(self._accept(wire))
+            self._connections.add(task)
+            task.add_done_callback(self._connections.discard)
+            task.add_done_callback(lambda _: wire.abort())
+
+    async def _accept(self, wire: Wire) -> None:
+        with contextlib.suppress(OSError):  # the caller reports it
+            async with asyncio.timeout(CONNECT_TIMEOUT_S):
+                name, proof = await wire.read_handshake()
+            own_proof, refusal = await self._check_caller(wire, name, proof)
+            if refusal := refusal or ("this worker is exiting" if self._is_closing else ""):
+                wire.write_handshake(refusal, "")
+                await wire.close()
+                return
+            wire.write_handshake("", own_proof)
+            await self._keep(wire.open_link(self._open), self._health.watch_incoming(wire))
+
+    @abc.abstractmethod
+    async def _check_caller(self, wire: Wire, name: str, proof: str) -> tuple[str, str]:
+        """Return this side's proof, and why the caller gets no link, or nothing."""
+
+    async def _keep(self, link: Link, until_ended: Awaitable[None]) -> None:
+        self._links[link] = self._loop.create_future()
+        try:
+            await until_ended
+        finally:
+            self._links.pop(link).set_result(None)
+
+    @abc.abstractmethod
+    def _open(self, channel: Channel, request: object) -> None:
+        """Serve a request. Its task belongs in `_requests`."""
