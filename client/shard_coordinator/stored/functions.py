@@ -4,11 +4,14 @@ import asyncio
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
+from contextvars import copy_context
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator._support.frameworks.loaded import loaded_frameworks
-from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
+from shard_coordinator._support.frameworks.calls import call_store_function
+from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator._support.user_code.reused_threads import ReusedThreads
+from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.ownership.shard import Shard
@@ -63,8 +66,7 @@ class Functions:
         self._delete: Final[Any] = delete
         self._saves_many: Final = saves_many
         self._load_slots: Final = asyncio.Semaphore(concurrency)
-        self._idle_threads: Final[list[CallbackThread]] = []
-        self._is_closed = False
+        self._threads: Final = ReusedThreads(waits_if_cancelled=True)  # such a call keeps its slot
 
     async def load(self, entry: Entry) -> Loaded:
         """Read the key. It is not confirmed, because `load` may have made the value up."""
@@ -121,29 +123,17 @@ class Functions:
 
     def close(self) -> None:
         """End the threads."""
-        self._is_closed = True
-        while self._idle_threads:
-            self._idle_threads.pop().close()
+        self._threads.close()
 
-    async def _call(self, function: Callable[..., Any], *arguments: object) -> Any:
+    def _call(self, function: Callable[..., Any], *arguments: object) -> Coroutine[Any, Any, Any]:
+        """One task writes for many shards, so each call gets a copy of its context variables."""
+        call = functools.partial(function, *arguments)
+        return Stepped(self._run(call, is_plain=not is_async(function)), copy_context().run)
+
+    async def _run(self, call: Callable[[], Any], *, is_plain: bool) -> Any:
         """Threads are reused, so a function can keep a connection per thread."""
-        if is_async(function):
-            return await function(*arguments)
-        thread = self._idle_threads.pop() if self._idle_threads else CallbackThread()
-        call = charged_as_caller(functools.partial(_call_in_thread, function, arguments))
-        try:
-            result = await thread.run(call)
-        finally:
-            if thread.is_busy or self._is_closed:
-                thread.close()
-                if not self._is_closed:
-                    await thread.wait_until_free()  # a cancelled call keeps its slot until then
-            else:
-                self._idle_threads.append(thread)
+        if not is_plain:
+            return await call()
+        call = charged_as_caller(functools.partial(call_store_function, call))
+        result = await self._threads.run(call)
         return await result if inspect.isawaitable(result) else result
-
-
-def _call_in_thread(function: Callable[..., Any], arguments: Sequence[object]) -> Any:
-    for framework in loaded_frameworks():
-        framework.before_store_call()
-    return function(*arguments)

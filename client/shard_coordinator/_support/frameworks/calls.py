@@ -1,11 +1,13 @@
 """Calls user code in a thread with its own framework state. Use a copy of the context variables."""
 
 import asyncio
+import contextlib
+import functools
 from collections.abc import Callable, Iterator
 from typing import Final
 
 from shard_coordinator._support.frameworks.loaded import loaded_frameworks
-from shard_coordinator._support.frameworks.protocol import CallContext, Framework, RunState
+from shard_coordinator._support.frameworks.protocol import CallContext, Caller, Framework, RunState
 
 _REPAIR_INTERVAL_S: Final = 1.0
 
@@ -44,6 +46,27 @@ def call_job[T](function: Callable[[], T]) -> T:
     finally:
         for framework in loaded_frameworks():
             framework.between_jobs()
+
+
+def call_store_function[T](function: Callable[[], T]) -> T:
+    """Like `call_with_own_state`, for a plain function of a `Stored` in a reused thread."""
+    for framework in loaded_frameworks():
+        framework.before_store_call()
+    return call_with_own_state(function)
+
+
+@contextlib.contextmanager
+def lend_state() -> Iterator[Caller]:
+    """Yield what calls a function in another thread as a part of this thread's work."""
+    with contextlib.ExitStack() as stack:
+        callers = [stack.enter_context(one.lend_state()) for one in loaded_frameworks()]
+
+        def call[T](function: Callable[[], T]) -> T:
+            for caller in filter(None, callers):
+                function = functools.partial(caller, function)
+            return function()
+
+        yield call
 
 
 def _enter() -> list[CallContext]:

@@ -1,7 +1,15 @@
 """The moments around user code at which a framework may act. By default, it does nothing."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Protocol
+
+
+class Caller(Protocol):
+    """Calls a function with a framework's state."""
+
+    def __call__[T](self, function: Callable[[], T], /) -> T:
+        """Return the function's result."""
 
 
 class CallContext(Protocol):
@@ -64,6 +72,12 @@ class Framework:
     def new_run_state(self) -> RunState:
         """Return the state for one run of a shard."""
         return RunState()
+
+    # This method runs in a thread that waits for functions in other threads.
+
+    def lend_state(self) -> AbstractContextManager[Caller | None]:
+        """Yield what calls those functions, if they cannot simply share this thread's state."""
+        return nullcontext()
 
     # These methods run on the event loop.
 

@@ -9,7 +9,8 @@ from typing import Final
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator._support.user_code.pacing import Pacer
-from shard_coordinator.executor.jobs.attempts import Attempt, JobThreads
+from shard_coordinator._support.user_code.reused_threads import ReusedThreads
+from shard_coordinator.executor.jobs.attempts import Attempt
 from shard_coordinator.executor.jobs.load import JobLoad
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
@@ -41,7 +42,7 @@ class Dispatcher:
         self._tenants, self._queue, self._records = tenants, queue, records
         self._results, self._load = results, load
         self._pacer, self._recorder = pacer, recorder
-        self._threads: Final = JobThreads()
+        self._threads: Final = ReusedThreads()
         self._running: Final[dict[ShardJob, Attempt]] = {}
         self._with_slot: Final[set[ShardJob]] = set()  # all but those whose save is overdue
 

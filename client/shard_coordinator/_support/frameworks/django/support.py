@@ -1,5 +1,7 @@
 """Says when the kit looks after Django's connections and locals."""
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any, Final, override
 
 from shard_coordinator._support.frameworks.django import connections
@@ -8,7 +10,7 @@ from shard_coordinator._support.frameworks.django.locals import (
     forget_inherited_caches,
     reset_locale,
 )
-from shard_coordinator._support.frameworks.protocol import Framework, RunState
+from shard_coordinator._support.frameworks.protocol import Caller, Framework, RunState
 
 
 class _Django(Framework):
@@ -37,6 +39,17 @@ class _Django(Framework):
     @override
     def new_run_state(self) -> RunState:
         return _Transactions()
+
+    @override
+    def lend_state(self) -> AbstractContextManager[Caller]:
+        return nullcontext(self._call_with_own_locals)
+
+    def _call_with_own_locals[T](self, function: Callable[[], T]) -> T:
+        self.enter_call()
+        try:
+            return function()
+        finally:
+            self.after_call()
 
     @override
     def enter_async_task(self) -> None:

@@ -1,6 +1,7 @@
 """Says when the kit gives user code a Flask context, and looks after its `db.session`."""
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from typing import Final, override
 
 from shard_coordinator._support.frameworks.flask.context import (
@@ -16,7 +17,8 @@ from shard_coordinator._support.frameworks.flask.sessions import (
     report_shared_session,
     watch_task_session,
 )
-from shard_coordinator._support.frameworks.protocol import Framework, RunState
+from shard_coordinator._support.frameworks.flask.turns import lend_session
+from shard_coordinator._support.frameworks.protocol import Caller, Framework, RunState
 
 
 class _Flask(Framework):
@@ -41,6 +43,11 @@ class _Flask(Framework):
     @override
     def new_run_state(self) -> RunState:
         return _SessionOfStart()
+
+    @override
+    def lend_state(self) -> AbstractContextManager[Caller | None]:
+        sessions = sessions_of(current_app())
+        return nullcontext() if sessions is None else lend_session(sessions)
 
     @override
     def needs_own_thread(self) -> bool:
