@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any, Final, Protocol
 
 from shard_coordinator import errors
 from shard_coordinator._support.waiters import Waiters, wait_for_any_change
+from shard_coordinator.network import proxies
 from shard_coordinator.ownership.activity import Block
 from shard_coordinator.routing.table import Owner, RoutingTable
 
@@ -24,6 +25,9 @@ CALL_TIMEOUT_S: Final = 30.0  # enough for a failover, which takes a lease and t
 # Backoff for what sends no notification, such as a regained lease or an owner that is back.
 RETRY_S: Final = 0.01
 RETRY_MAX_S: Final = 0.25
+# A call repeats its lookup in an outage only for this long. In a long outage, the calls for new
+# keys would otherwise hold every worker of a server, and known keys would wait behind them.
+SHORT_OUTAGE_S: Final = 5.0
 
 type LookupResults = dict[str, Owner | errors.ShardCoordinatorError]
 
@@ -79,6 +83,10 @@ class Routes:
     """Waits for a refresh, unless the table has a new target for a key rejected at an epoch."""
     look_up_many: Callable[[list[str], float], Awaitable[LookupResults]]
     """Looks up valid keys within a timeout, and raises no error of the kit."""
+    create: Callable[[list[str]], None]
+    """Begins to create the shards of keys that were routed by hashing, and does not wait."""
+    outage_s: Callable[[], float]
+    """For how long the router's polls have failed."""
     clock: Callable[[], float]
     local: LocalExecutor | None = None
 
@@ -161,6 +169,11 @@ class Attempts:
         self._rejection = error
 
     @property
+    def was_hashed(self) -> bool:
+        """Whether the last owner came from a fallback fleet, so that the shard may not exist."""
+        return self._rejected_by[-1].epoch == 0
+
+    @property
     def needs_backoff(self) -> bool:
         """Whether the last owner has rejected it before, and the shard has not moved since."""
         last, owner = self._rejected_by[-1], self._routes.router.owner(self.key)
@@ -220,6 +233,8 @@ class Attempts:
                 owner = self.target(owner)
             if owner is not None and not routes.is_local(owner):
                 return owner
+            if owner is not None and owner.epoch == 0:  # a fallback fleet has named this executor
+                routes.create([self.key])
             if routes.local is not None and routes.clock() >= self._deadline:
                 raise self._timeout_error(
                     f"it is assigned to this executor ({routes.local.name!r}) but is not running"
@@ -234,15 +249,39 @@ class Attempts:
         routes = self._routes
         if routes.clock() < self._expected_until:
             return None
-        timeout_s = max(self._deadline - routes.clock(), RETRY_S)
-        owner = await routes.router.lookup(self.key, timeout_s=timeout_s)
+        owner = await self._look_up_through_outage()
         if routes.is_local(owner):
             self._expected_until = routes.clock() + RETRY_MAX_S
         return owner
 
+    async def _look_up_through_outage(self) -> Owner:
+        """Repeat a failed lookup. Its own retries share a small budget with all other calls."""
+        routes, give_up_at = self._routes, self._deadline
+        while True:
+            timeout_s = max(self._deadline - routes.clock(), RETRY_S)
+            try:
+                return await routes.router.lookup(self.key, timeout_s=timeout_s)
+            except errors.ShardCoordinatorError as error:
+                now = routes.clock()
+                give_up_at = min(give_up_at, now - routes.outage_s() + SHORT_OUTAGE_S)
+                wait_s = max(error.retry_after_s or 0.0, RETRY_MAX_S)
+                if not _is_outage(error) or now + wait_s >= give_up_at:
+                    raise
+            await routes.wait_for_change([self.key], wait_s)
+            if (owner := routes.router.owner(self.key)) is not None:
+                return owner
+
+
+def _is_outage(error: errors.ShardCoordinatorError) -> bool:
+    """Whether a lookup has failed for lack of a working coordinator, and was not answered."""
+    is_answer = isinstance(error, errors.Unassigned) or error.reason == "quota_exceeded"
+    return proxies.is_transient(error) and not is_answer
+
 
 async def wait_to_retry(routes: Routes, rejected: Sequence[Attempts]) -> None:
     """Wait until another attempt at one of the rejected keys is worth making."""
+    if hashed := [attempts.key for attempts in rejected if attempts.was_hashed]:
+        routes.create(hashed)
     if any(attempts.needs_backoff for attempts in rejected):
         await _back_off(routes, rejected)
     if all(attempts.needs_refresh for attempts in rejected):

@@ -15,7 +15,6 @@ import concurrent.futures
 import contextvars
 import logging
 import sys
-from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass, field
@@ -28,6 +27,7 @@ from shard_coordinator._support.parsing.keys import KEY_BYTES_MAX, Key, is_valid
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator.network import proxies
 from shard_coordinator.routing.attempts import RETRY_MAX_S, Attempts, Routes, wait_to_retry
+from shard_coordinator.routing.batch_queue import BatchQueue
 from shard_coordinator.routing.lookups import KEYS_MAX
 from shard_coordinator.routing.receipts import Taken, check_batch, read_receipt
 from shard_coordinator.routing.table import Owner
@@ -35,9 +35,9 @@ from shard_coordinator.routing.table import Owner
 _log: Final = logging.getLogger("shard_coordinator.router")
 
 BATCH_SIZE: Final = 500
-REQUESTS_MAX: Final = 4  # to one owner, or to the coordinator
 STARTING_BATCH_SIZE: Final = 32  # with the defaults, a receiver then keeps up with 0.1 s a start
 _SLICE_KEYS: Final = 10_000  # a few milliseconds of the event loop
+_RECREATE_S: Final = 1.0  # for the lookup of keys that have ended, while their batch waits
 _NOT_TAKEN: Final = "it did not take this key of the batch"
 
 
@@ -57,42 +57,6 @@ class BatchResult[K]:
     """No owner took them in time. They can be sent again."""
     unknown: dict[K, Exception] = field(default_factory=dict)
     """Their request or handler failed, and may have had its effect."""
-
-
-class _Queue[V]:
-    """The batches that wait for one destination."""
-
-    def __init__(
-        self,
-        tasks: asyncio.TaskGroup,
-        request: Callable[[dict[str, V]], Awaitable[None]],
-    ) -> None:
-        self._tasks: Final = tasks
-        self._request: Final = request
-        self._batches: Final[deque[dict[str, V]]] = deque()
-        self._senders = 0
-
-    def add(self, items: dict[str, V], size: int) -> None:
-        """Queue the items in batches of that size. The queue may keep and change the dictionary."""
-        batches = self._batches
-        if not batches and len(items) <= size:
-            batches.append(items)
-        else:
-            rest = iter(items.items())
-            if batches:
-                batches[-1].update(islice(rest, max(0, size - len(batches[-1]))))
-            while batch := dict(islice(rest, size)):
-                batches.append(batch)
-        for _ in range(min(len(batches), REQUESTS_MAX - self._senders)):
-            self._senders += 1
-            self._tasks.create_task(self._send())
-
-    async def _send(self) -> None:
-        while self._batches:
-            await self._request(self._batches.popleft())
-            if self._batches:
-                await asyncio.sleep(0)  # a request need not wait, and the loop has other work
-        self._senders -= 1
 
 
 class BatchCall[K: Key, V]:
@@ -120,8 +84,8 @@ class BatchCall[K: Key, V]:
         self._deadline: Final = routes.clock() + timeout_s
         self._batch_size: Final = batch_size
         self._tasks: Final = asyncio.TaskGroup()
-        self._lookups: Final = _Queue(self._tasks, self._look_up)
-        self._queues: Final[dict[str | None, _Queue[V]]] = {}
+        self._lookups: Final = BatchQueue(self._tasks, self._look_up)
+        self._queues: Final[dict[str | None, BatchQueue[V]]] = {}
         self._result: Final[BatchResult[Any]] = BatchResult()
         self._given_keys: Final[dict[str, K]] = {}  # by their text, if that is not the key itself
         self._targets: Final[dict[str, Owner]] = {}  # unless the table's entry was used as it is
@@ -226,10 +190,14 @@ class BatchCall[K: Key, V]:
     def _address(self, target: Owner) -> str | None:
         return None if self._routes.is_local(target) else target.address
 
-    def _queue(self, address: str | None) -> _Queue[V]:
+    def _queue(self, address: str | None) -> BatchQueue[V]:
         if address not in self._queues:
-            request = partial(self._deliver, address)
-            self._queues[address] = _Queue(self._tasks, request)
+            self._queues[address] = BatchQueue(
+                self._tasks,
+                request=partial(self._deliver, address),
+                review=partial(self._review, address),
+                version=lambda: self._routes.table.cursor,
+            )
         return self._queues[address]
 
     def _has_timed_out(self, batch: dict[str, V]) -> bool:
@@ -293,6 +261,7 @@ class BatchCall[K: Key, V]:
 
     async def _deliver(self, address: str | None, batch: dict[str, V]) -> None:
         if address in self._suspects:
+            await self._create_ended(batch)
             self._reroute_moved(address, batch)
         if not batch or self._has_timed_out(batch):
             return
@@ -320,6 +289,25 @@ class BatchCall[K: Key, V]:
             )
         if rest := {key: v for key, v in batch.items() if key not in taken and key not in failed}:
             self._tasks.create_task(self._retry(address, rest, errors.Misdirected(_NOT_TAKEN)))
+
+    async def _create_ended(self, batch: dict[str, V]) -> None:
+        """Look up the keys that have lost their owner in the queue, and let them keep their turn.
+
+        At the back of the queue, shards that have ended as idle would end again.
+        """
+        left_s = min(self._deadline - self._routes.clock(), _RECREATE_S)
+        if left_s > 0 and (ended := [key for key in batch if self._target(key) is None]):
+            await self._routes.look_up_many(ended, left_s)
+
+    def _review(self, address: str | None, batch: dict[str, V]) -> None:
+        """Take out the keys that should no longer wait for an owner that does not respond.
+
+        After a failover, a key may already have ended as idle in its next owner.
+        """
+        self._reroute_moved(address, batch)
+        targets = filter(None, map(self._target, self._queues[address].running_keys()))
+        if batch and all(self._address(target) != address for target in targets):
+            self._route({key: batch.pop(key) for key in list(batch) if self._target(key) is None})
 
     def _reroute_moved(self, address: str | None, batch: dict[str, V]) -> None:
         """Take out the keys that have got another target while the batch waited for its turn."""

@@ -39,6 +39,7 @@ from shard_coordinator.routing.attempts import (
 )
 from shard_coordinator.routing.batches import BATCH_SIZE, BatchCall, BatchResult
 from shard_coordinator.routing.lookups import LookupBatcher
+from shard_coordinator.routing.missing_keys import MissingKeys
 from shard_coordinator.routing.receipts import Taken
 from shard_coordinator.routing.rejections import RecentRefresh, Rejections
 from shard_coordinator.routing.table import Owner, RoutingTable
@@ -108,6 +109,7 @@ class Router:
         )
         self._lookups: Final = LookupBatcher(self._connection, namespace, clock)
         self._table: Final = RoutingTable(fallback_fleet)
+        self._missing: Final = MissingKeys(self._table, self._look_up_many)
         self._file: Final = table_file
         self._needs_saving: Final = asyncio.Event()
         self._on_change: Final = on_change
@@ -127,6 +129,7 @@ class Router:
         """When the newest request was sent that has updated or confirmed the table."""
         self._timeouts = 0
         self._failures = 0
+        self._failing_since = 0.0
         self._wait_s, self._slack_s = poll_limits_s(DEFAULT_LEASE_S, POLL_WAIT_S)
         self._confirmed_at: float | None = None
         self._last_error: errors.ShardCoordinatorError | None = None
@@ -142,6 +145,8 @@ class Router:
             changes=self._changes,
             refresh=self._wait_for_new_target,
             look_up_many=self._look_up_many,
+            create=self._create_missing,
+            outage_s=self._outage_s,
             clock=clock,
         )
 
@@ -162,6 +167,7 @@ class Router:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        await self._missing.close()
         await self._lookups.close()
         if self._writing is not None:
             await self._writing
@@ -222,6 +228,9 @@ class Router:
         confirmed_at = self._confirmed_at
         return float("inf") if confirmed_at is None else max(0.0, self._clock() - confirmed_at)
 
+    def _outage_s(self) -> float:
+        return self._clock() - self._failing_since if self._failures else 0.0
+
     async def ready(self, timeout_s: float | None = None) -> None:
         """Wait until a routing table is available. Raises `TimedOut`."""
         try:
@@ -237,7 +246,8 @@ class Router:
         """Return `await send(owner)`. In an open namespace, an unknown shard is created.
 
         If `send` raises `Misdirected`, it is repeated with the next owner until `timeout_s` passes,
-        and then `TimedOut` is raised. Its other errors propagate, as do those of `lookup`.
+        and then `TimedOut` is raised. Its other errors propagate, as do those of `lookup`, which
+        is repeated during the first 5 s of an outage.
         """
         return await Attempts(self._routes, key_text(key), timeout_s).run(None, send)
 
@@ -323,6 +333,10 @@ class Router:
             else:
                 results[key] = answer or failure
         return results
+
+    def _create_missing(self, keys: list[str]) -> None:
+        if not self.is_stale:
+            self._missing.create(keys)
 
     async def _look_up_singly(self, keys: list[str], timeout_s: float) -> LookupResults:
         async def look_up(key: str) -> Owner | errors.ShardCoordinatorError:
@@ -452,6 +466,8 @@ class Router:
                 await self._back_off(errors.BadAnswer(f"{type(error).__name__}: {error}"))
 
     async def _back_off(self, error: errors.ShardCoordinatorError) -> None:
+        if not self._failures:
+            self._failing_since = self._clock()
         self._failures += 1
         if self._table.cursor is not None:
             self._is_ready.set()  # serve the table restored from disk

@@ -14,7 +14,7 @@ import pytest
 
 from shard_coordinator import Misdirected, NotFound, OutcomeUnknown, Switchboard, TimedOut
 from shard_coordinator.network.transport import Response
-from shard_coordinator.routing.batches import REQUESTS_MAX
+from shard_coordinator.routing.batch_queue import REQUESTS_MAX
 from shard_coordinator.routing.lookups import KEYS_MAX
 from shard_coordinator.testing import LocalCluster, freeze
 from tests.client.batch_fleet import batch_fleet, outcomes
@@ -410,3 +410,84 @@ async def test_each_item_is_handled_once_while_shards_move_and_end(seed, is_exec
         _, *sent = await asyncio.gather(operate(), *map(call, range(30)))
     handled = [(key, number) for key, calls in fleet.handled.items() for _, number in calls]
     assert sorted(handled) == sorted(pair for items in sent for pair in items)
+
+
+@pytest.mark.usefixtures("cluster")
+@pytest.mark.parametrize("moved", [range(8, 20), range(9, 20, 2)], ids=["all", "some"])
+async def test_unsent_keys_leave_the_queue_of_a_frozen_owner(moved):
+    items, sent = numbered(20), []
+    router = freeze(dict.fromkeys(items, "a"), addresses={"a": "a", "b": "b"})
+
+    async def send(address, batch):
+        sent.extend(batch)
+        if address == "a":
+            await asyncio.Event().wait()
+        return batch
+
+    call = asyncio.create_task(router.call_many(items, send, batch_size=2))
+    await asyncio.sleep(10)
+    for number in [*range(8), *moved]:
+        router.move(f"k{number}", "b")
+    result = await call
+    assert result.delivered == {f"k{number}" for number in moved}
+    assert result.unknown.keys() == numbered(8).keys()
+    assert len(sent) == len(set(sent))
+
+
+@pytest.mark.usefixtures("cluster")
+async def test_a_batch_that_gets_its_turn_during_a_review_is_sent_once():
+    items, sent, thawed = numbered(40), [], asyncio.Event()
+    router = freeze(dict.fromkeys(items, "a"), addresses={"a": "a", "b": "b"})
+
+    async def send(address, batch):
+        sent.extend(batch)
+        if address == "b":
+            thawed.set()
+        await thawed.wait()
+        await asyncio.sleep(0.1)
+        return batch
+
+    call = asyncio.create_task(router.call_many(items, send, batch_size=1))
+    await asyncio.sleep(3)
+    for key in items:
+        router.move(key, "b")
+    assert ((await call).delivered, Counter(sent)) == (items.keys(), Counter(items.keys()))
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(
+    "policy", [{}, {"idle_shard_ttl_s": 0.5}, {"idle_shard_ttl_s": 5}], ids=str
+)
+async def test_new_keys_of_a_frozen_owner_arrive_after_its_failover(policy):
+    async def send(address, batch):
+        if address == "a":
+            await asyncio.Event().wait()
+        return await fleet.send(address, batch)
+
+    async with (
+        LocalCluster(policy=policy) as cluster,
+        batch_fleet(cluster, "a", "b") as fleet,
+        cluster.router() as router,
+    ):
+        await router.ready()
+        fleet.crash("a")
+        result = await router.call_many(numbered(60), send, batch_size=2)
+    assert Counter(outcomes(result).values()) == {"unknown": 8, "delivered": 52}
+
+
+@pytest.mark.heavy
+async def test_keys_that_end_as_idle_in_the_queue_keep_their_turn():
+    async def send(address, batch):
+        async def handle(_shard, _items):
+            await asyncio.sleep(1)
+
+        return await fleet.executors[address].receive(batch, handle)
+
+    async with (
+        LocalCluster(policy={"idle_shard_ttl_s": 3}) as cluster,
+        batch_fleet(cluster, "a") as fleet,
+        cluster.router() as router,
+    ):
+        items = numbered(80)  # for 20 s
+        result = await router.call_many(items, send, batch_size=1, timeout_s=30)
+    assert outcomes(result) == all_are("delivered", items)

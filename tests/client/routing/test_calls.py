@@ -7,7 +7,9 @@ import asyncio
 
 import pytest
 
-from shard_coordinator import Misdirected, ShardParked, TimedOut
+from shard_coordinator import Misdirected, ShardParked, Switchboard, TimedOut, Unreachable
+from shard_coordinator.network.transport import Response, TransportFailed
+from shard_coordinator.routing.attempts import SHORT_OUTAGE_S
 from shard_coordinator.routing.router import REFRESH_EVERY_S
 from shard_coordinator.testing import LocalCluster, freeze
 from tests.client.batch_fleet import batch_fleet
@@ -89,6 +91,95 @@ async def test_a_call_for_a_parked_shard_raises(cluster, router, send):
     await cluster.settle()
     with pytest.raises(ShardParked):
         await router.call("x", send)
+
+
+class FailingLookups:
+    """A transport whose lookups fail while `fault` is set. The router's polls still succeed."""
+
+    def __init__(self, cluster, fault):
+        self.inner, self.fault = cluster.transport(), fault
+        self.close = self.inner.close
+
+    async def request(self, method, url, **options):
+        if self.fault is None or not url.endswith(("/owner", "/owners")):
+            return await self.inner.request(method, url, **options)
+        if self.fault == "silence":
+            await asyncio.sleep(options["timeout_s"])
+            raise TransportFailed("no response", was_sent=True, has_timed_out=True)
+        return Response(self.fault, {"server": "proxy"}, b"")
+
+
+@pytest.mark.parametrize("fault", ["down", "election", "silence", 502, 404, 200, 429])
+async def test_calls_for_new_keys_outlast_a_short_outage(cluster, send, fault):
+    is_of_nodes = fault in {"down", "election"}
+    transport = FailingLookups(cluster, None if is_of_nodes else fault)
+    async with cluster.router(transport=transport) as router:
+        await router.ready()
+        if fault == "down":
+            cluster.down()
+        calls = asyncio.gather(*(router.call(key, send) for key in range(25)))
+        await (cluster.elect(2) if fault == "election" else asyncio.sleep(2))
+        transport.fault = None
+        if fault == "down":
+            cluster.up()
+        assert await calls == [cluster.owners()[str(key)] for key in range(25)]
+
+
+async def test_calls_for_new_keys_fail_at_once_in_a_long_outage(cluster, router, send):
+    async def seconds_to_fail(key):
+        began_at = cluster.now()
+        with pytest.raises(Unreachable):
+            await router.call(key, send)
+        return cluster.now() - began_at
+
+    cluster.down()
+    await cluster.advance(SHORT_OUTAGE_S + 1)
+    waits_s = sorted(await asyncio.gather(*map(seconds_to_fail, range(40))))
+    cluster.up()
+    assert waits_s[20] < 0.1  # a few get the retries of the connection's budget
+
+
+async def test_a_call_does_not_wait_long_for_lookups_that_a_proxy_refuses(cluster, send):
+    async with cluster.router(transport=FailingLookups(cluster, 404)) as router:
+        began_at = cluster.now()
+        calls = (router.call(key, send, timeout_s=60) for key in range(20))
+        failures = await asyncio.gather(*calls, return_exceptions=True)
+        assert {type(failure) for failure in failures} == {Unreachable}
+        assert cluster.now() - began_at < 30
+
+
+@pytest.mark.parametrize("way", ["call", "call_many", "switchboard", "switchboard_many"])
+async def test_a_key_that_is_routed_by_hashing_is_created(cluster, fleet, send, way):
+    async def here(*_):
+        pass
+
+    async with cluster.router(fallback_fleet={"a": "a", "b": "b"}) as router:
+        await router.ready()
+        switchboard, keys = Switchboard(fleet.executors["a"], router), dict.fromkeys("uvwxyz")
+        assert {router.owner(key).executor for key in keys} == {"a", "b"}
+        match way:
+            case "call":
+                await asyncio.gather(*(router.call(key, send) for key in keys))
+            case "switchboard":
+                await asyncio.gather(*(switchboard.call(key, here, send) for key in keys))
+            case "call_many":
+                assert (await router.call_many(keys, fleet.send)).delivered == keys.keys()
+            case _:
+                result = await switchboard.call_many(keys, here, fleet.send)
+                assert result.delivered == keys.keys()
+    assert cluster.owners().keys() == keys.keys()
+
+
+async def test_a_process_without_a_coordinator_may_restart_and_gets_no_shard(cluster):
+    async def send(_owner):
+        if cluster.now() < back_at:
+            raise Misdirected("connection refused")
+
+    async with cluster.router(fallback_fleet={"old": "old"}) as router:
+        await router.ready()
+        back_at = cluster.now() + 2
+        await router.call("x", send, timeout_s=3)
+    assert [shard async for shard in cluster.operator().shards(cluster.namespace)] == []
 
 
 async def test_a_frozen_router_follows_the_tests_move():
