@@ -25,7 +25,6 @@ EXPORTS = {version: transfer["exports"] for version, transfer in TRANSFERS.items
 SOCKET_LINKS = read_fixture_of_each_release("socket_link.msgpack.gz")
 SOCKET_EXCHANGES = {version: link["exchanges"] for version, link in SOCKET_LINKS.items()}
 SCOPE_KEYS = read_fixture_of_each_release("scope_keys.json")
-IGNORED_SCOPE_KEY = "shard_coordinator.watch"  # 0.19.0 sends it, but ignores it
 
 
 def backup_contents(data):
@@ -72,8 +71,6 @@ def test_export_file_is_read_whole(version, name):
 @pytest.mark.parametrize(("version", "name"), versions_and_keys(SOCKET_EXCHANGES))
 async def test_workers_send_the_recorded_messages_over_a_socket(version, name):
     recorded = SOCKET_EXCHANGES[version][name]
-    _, _, (_key, scope, *_) = recorded["caller"]["frames"][0]
-    scope.pop(IGNORED_SCOPE_KEY, None)
     assert lost_or_changed_values(recorded, await exchange_messages(name)) == []
 
 
@@ -81,8 +78,6 @@ async def test_workers_send_the_recorded_messages_over_a_socket(version, name):
 @pytest.mark.parametrize("version", SCOPE_KEYS)
 async def test_forwarded_requests_have_the_recorded_scope_keys(version):
     recorded = SCOPE_KEYS[version]
-    for request in recorded.values():
-        request["scope"].pop(IGNORED_SCOPE_KEY, None)
     assert lost_or_changed_values(recorded, await forwarded_scope_keys()) == []
 
 

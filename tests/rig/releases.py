@@ -24,6 +24,7 @@ RELEASE_COMMITS: Final = {
     "0.17.0": "1674361a63215749acdb8812b856f76176ace230",
     "0.18.0": "174fd58586751f5fcf6aed35449db3506fa227f4",
     "0.19.0": "5bdf9c0451736e39d833bfff4298757dac1a1d58",
+    "0.20.0": "7616671d914895f6d0b004b42c8445b5f38f8e38",
 }
 LAST_RELEASE: Final = [*RELEASE_COMMITS][-1]
 """The only release that must work beside the current code. The data of all must open."""

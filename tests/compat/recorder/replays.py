@@ -86,6 +86,7 @@ def _scripted_history(state):
     yield from _format_6_history(state)
     yield from _format_7_history(state)
     yield from _format_8_history()
+    yield from _format_9_history(state)
 
 
 def _loss_of_many_shards():
@@ -267,6 +268,36 @@ def _format_8_history():
     for executor in "ab":
         incarnations = (Incarnation(executor, "first"),)
         yield commands.MarkUnsaved(namespace="parts", incarnations=incarnations)
+
+
+def _format_9_history(state):
+    """Cover keys that a lookup places, an aborted move, clean stops, and a process's exit."""
+    common = {"namespace": "clean", "at_ms": AT_MS}
+    yield commands.CreateNamespace(
+        kind=NamespaceKind.OPEN, shard_count=0, policy=DEFAULT_POLICY, **common
+    )
+    namespace = state.namespaces["clean"]
+    yield commands.CloseWindow(created_revision=namespace.info.created_revision, **common)
+    for name in "ab":
+        profile = join_command(name).profile
+        yield commands.JoinExecutor(executor=name, incarnation="first", profile=profile, **common)
+    placements = tuple(Placement(key, "a") for key in "xyz")
+    yield commands.DeclareShards(
+        keys=tuple("xyz"), are_temporary=True, placements=placements, **common
+    )
+    claims = {key: (Claim(key, namespace.shards[key].epoch),) for key in "xyz"}
+    for key in "xyz":
+        yield commands.MoveShard(key=key, target="b", **common)
+    yield commands.AbortHandoffs(claims=claims["z"], why="the target is closed", **common)
+    owner = {"executor": "a", "incarnation": "first", **common}
+    for key in "xy":
+        stopped = {"released": claims[key], "clean_stops": claims[key]}
+        yield commands.Acknowledge(prepared=(), failed=(), **stopped, **owner)
+        if key == "x":  # the confirmed stop of "y" stays in the recorded state
+            yield commands.ForgetCleanStops(namespace="clean")
+    yield commands.CloseIncarnation(
+        cause=CloseCause.EXPIRED, placements=(Placement("z", "b"),), has_exited=True, **owner
+    )
 
 
 def _record(machine, entries):
