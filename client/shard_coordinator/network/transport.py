@@ -19,6 +19,7 @@ from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.network import proxies
 from shard_coordinator.network.connector import CONNECTED_IP, NodeConnector
 from shard_coordinator.network.host_names import host_name
+from shard_coordinator.network.single_attempt import single_attempt
 from shard_coordinator.network.tls_contexts import DelegatingContext
 from shard_coordinator.network.tls_files import TlsFiles, TlsReloader
 
@@ -229,6 +230,7 @@ class AiohttpTransport:
         timeout = aiohttp.ClientTimeout(
             total=timeout_s, sock_connect=min(CONNECT_TIMEOUT_S, timeout_s)
         )
+        is_change = "Idempotency-Key" in headers  # its caller must learn that it was sent
         sent_at = time.monotonic()
         CONNECTED_IP.set(None)
         try:
@@ -240,6 +242,7 @@ class AiohttpTransport:
                     data=body,
                     timeout=timeout,
                     allow_redirects=False,
+                    middlewares=(single_attempt,) if is_change else None,
                 ) as response:
                     content = await _read_body(response)
         except (aiohttp.ClientError, OSError, ValueError) as error:

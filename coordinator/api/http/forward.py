@@ -20,6 +20,7 @@ from coordinator.api.http.peer_http import LeaderResponse, exchange
 from coordinator.api.http.problems import ApiError
 from coordinator.consensus import ConsensusNode, Multiplexer
 from shard_coordinator._support.secret_values import Secret
+from shard_coordinator.network.single_attempt import single_attempt
 from shard_coordinator.network.strict_connector import StrictConnector
 from shard_coordinator.network.tls_contexts import client_context
 
@@ -60,6 +61,7 @@ _RESPONSE_HEADERS: Final = (
     "X-Leader-Contact-Seconds",
     "X-Warnings",
 )
+_READS: Final = frozenset({"GET", "HEAD"})
 _NOT_SENT: Final = (
     aiohttp.ClientConnectorError,
     aiohttp.ConnectionTimeoutError,
@@ -130,7 +132,7 @@ class Forwarder:
             async with AsyncExitStack() as stack:
                 async with asyncio.timeout_at(deadline_s):
                     await stack.enter_async_context(self._slots)
-                    may_have_written = method not in {"GET", "HEAD"}
+                    may_have_written = method not in _READS
                     streams = self.streams
                     response = await stack.enter_async_context(
                         self._request_api(method, leader_url + target, headers, body)
@@ -158,6 +160,7 @@ class Forwarder:
             headers=headers,
             timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
             allow_redirects=False,
+            middlewares=None if method in _READS else (single_attempt,),
             ssl=(self.tls or self._system_tls) if url.startswith("https://") else True,
         ) as response:
             chunks = response.content.iter_any()

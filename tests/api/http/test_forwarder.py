@@ -14,6 +14,7 @@ from aiohttp.typedefs import Handler
 
 from coordinator.api.http.forward import Forwarder
 from coordinator.api.http.problems import ApiError
+from tests.faulty_servers import dying_server
 
 
 @contextlib.asynccontextmanager
@@ -58,6 +59,12 @@ async def test_a_disconnect_leaves_only_a_writes_outcome_unknown(method: str, re
 
     async with serving(disconnect) as leader_url:
         assert await send_through_follower(method, leader_url) == reason
+
+
+@pytest.mark.parametrize("method", ["PUT", "DELETE"])
+async def test_a_write_whose_leader_dies_is_not_reported_as_unwritten(method: str):
+    async with dying_server() as leader_url:
+        assert await send_through_follower(method, leader_url) == "outcome_unknown"
 
 
 async def test_truncated_response_is_not_relayed_as_complete():

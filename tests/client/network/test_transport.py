@@ -20,6 +20,7 @@ from shard_coordinator.network.endpoints import Endpoints
 from shard_coordinator.network.host_names import host_name
 from shard_coordinator.network.transport import AiohttpTransport, Response, TransportFailed
 from tests.clock import idle_time
+from tests.faulty_servers import dying_server
 from tests.system.proxies import make_certificate
 from tests.waiting import PATIENCE_S, until
 
@@ -488,3 +489,12 @@ async def test_a_failover_does_not_wait_for_the_probe_of_a_further_node(transpor
             connection._endpoints.read_from(b.url)
             await asyncio.wait_for(connection.once(calls.cluster(), timeout_s=3000), PATIENCE_S)
         assert len(b.requests) == 2
+
+
+@pytest.mark.parametrize("method", ["POST", "PUT", "DELETE"])
+async def test_a_change_whose_node_dies_before_its_response_may_have_been_applied(method):
+    requests = []
+    async with dying_server(requests) as url, Connection(url) as kit:
+        with pytest.raises(errors.OutcomeUnknown), idle_time():
+            await kit.send(calls.mutation(method, "/v1/x", type(None)), timeout_s=0.2)
+    assert requests == [method]
