@@ -69,7 +69,7 @@ async function request(method, path, body, timeoutMs = 2500) {
   if (process.env.SHARD_TOKEN) headers.Authorization = `Bearer ${process.env.SHARD_TOKEN}`;
   const signal = AbortSignal.timeout(Math.ceil(timeoutMs)); // It covers reading the body too.
   try {
-    const url = new URL(`/v1/namespaces/${executor}${path}`, urls[index]);
+    const url = `${urls[index].replace(/\/+$/, "")}/v1/namespaces/${executor}${path}`;
     const options = { method, headers, body: JSON.stringify(body), signal };
     const response = await fetch(url, options);
     const { status } = response;

@@ -35,7 +35,8 @@ const isFromNode = (status, body) =>
 /** Asks a node. Status 0 means no usable response. A failure selects the next node. */
 async function askNode(path, query, timeoutMs) {
   const index = nodeIndex;
-  const url = new URL(`/v1/namespaces/${encodeURIComponent(namespace)}${path}`, urls[index]);
+  const base = urls[index].replace(/\/+$/, ""); // A proxy's URL can have a path.
+  const url = new URL(`${base}/v1/namespaces/${encodeURIComponent(namespace)}${path}`);
   url.search = new URLSearchParams(query);
   const token = process.env.SHARD_TOKEN;
   try {

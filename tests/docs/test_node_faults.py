@@ -37,6 +37,9 @@ def renewal(cursor="c:5", ttl_s=600, **fields):
     return {"cursor": cursor, **terms, **fields}
 
 
+PROXY_PATH = "/coordinator"  # the scripted node is behind a proxy
+
+
 def assigned(cursor, state=None, epoch=7):
     """An assignment set with only the shard "k", or without a state an empty one."""
     entries = [{"key": "k", "epoch": epoch, "state": state}] if state else []
@@ -57,6 +60,8 @@ class Rig:
         self.address = ""
 
     async def handle(self, request):
+        if "/v1/" in request.path and not request.path.startswith(f"{PROXY_PATH}/v1/"):
+            return web.Response(status=404)
         name = request.path.rpartition("/")[2]
         self.requests[name].append(await request.json() if request.body_exists else request.query)
         response = self.responses.get(name, {"cursor": "c:5"})
@@ -292,7 +297,7 @@ async def run_scenario(scenario, folder, mistake=None):
     async with RawTestServer(rig.handle) as server, Processes(folder) as processes:
         rig.address = f"{server.host}:{server.port}"
         names = ["jobs"] if is_router else ["jobs", "a"]
-        argv = [NODE_JS, str(script), *names, f"http://{rig.address}"]
+        argv = [NODE_JS, str(script), *names, f"http://{rig.address}{PROXY_PATH}/"]
         rig.process = await processes.start("example", argv, has_output=True)
         reader = asyncio.create_task(rig.read_output())
         try:
