@@ -15,10 +15,23 @@ from typing import Final
 import aiohttp
 from aiohttp import web
 
-from shard_coordinator import Executor, Misdirected, Router, Shard, Switchboard, Unavailable
+from shard_coordinator import (
+    Executor,
+    Misdirected,
+    OutcomeUnknown,
+    Router,
+    Shard,
+    Switchboard,
+    Unavailable,
+)
+from shard_coordinator.examples.transport import (
+    MEANT_FOR,
+    check_receiver,
+    open_session,
+    send,
+    unique_address,
+)
 
-FORWARDED_BY: Final = "X-Sent-On-By"
-"""Marks a forwarded request, which is never forwarded again."""
 MISDIRECTED: Final = 421
 READY_TIMEOUT_S: Final = 30.0
 """How long to wait for the first routing table. A new namespace waits one lease (10 s by default)
@@ -55,13 +68,13 @@ def parse_arguments(about: str | None) -> Arguments:
 
 @asynccontextmanager
 async def serving(app: web.Application, port: int) -> AsyncIterator[str]:
-    """Serve the application on a loopback port, and yield its address."""
+    """Serve the application on a loopback port, and yield its address for an executor."""
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=1.0)
     await runner.setup()
     try:
         await web.TCPSite(runner, "127.0.0.1", port).start()
         host, bound = runner.addresses[0][:2]
-        yield f"{host}:{bound}"
+        yield unique_address(f"{host}:{bound}")
     finally:
         await runner.cleanup()
 
@@ -75,14 +88,15 @@ class Frontend:
 
     def __init__(self, name: str) -> None:
         self._name: Final = name
+        self._address = ""
         self._switchboard: Switchboard | None = None
         self._requests: Final[set[asyncio.Future[None]]] = set()  # each is done when one has ended
 
     @asynccontextmanager
-    async def open(self, executor: Executor, router: Router) -> AsyncIterator[None]:
+    async def open(self, executor: Executor, router: Router, address: str) -> AsyncIterator[None]:
         """Run the executor and router for the duration of the block."""
-        connector = aiohttp.TCPConnector(limit=0)  # long polls would use up the default of 100
-        async with router, aiohttp.ClientSession(connector=connector) as self._peers:
+        self._address = address
+        async with router, open_session() as self._peers:
             async with executor:
                 await router.ready(timeout_s=READY_TIMEOUT_S)
                 self._switchboard = Switchboard(executor, router)
@@ -106,7 +120,7 @@ class Frontend:
             result = await self._route(request, key, work)
             return await here(result) if isinstance(result, Shard) else result
         except (Unavailable, Misdirected) as error:
-            if isinstance(error, Misdirected) and FORWARDED_BY in request.headers:
+            if isinstance(error, Misdirected) and is_forwarded(request):
                 return web.Response(status=MISDIRECTED, text=str(error))
             return web.Response(status=503, text=str(error), headers={"Retry-After": "1"})
         finally:
@@ -121,7 +135,8 @@ class Frontend:
     ) -> web.Response | Shard:
         if (switchboard := self._switchboard) is None:
             raise Misdirected(f"{self._name} is starting or exiting")
-        if FORWARDED_BY in request.headers:
+        if is_forwarded(request):
+            check_receiver(request, self._address)
             async with switchboard.serving(key, timeout_s=ARRIVAL_S) as shard:
                 return await work(shard)
         body = await request.read()
@@ -131,20 +146,15 @@ class Frontend:
 
     async def _forward(self, request: web.Request, body: bytes, address: str) -> web.Response:
         try:
-            async with self._peers.request(
-                request.method,
-                f"http://{address}{request.raw_path}",
-                data=body,
-                headers={FORWARDED_BY: self._name},
-            ) as response:
-                if response.status == MISDIRECTED:
-                    raise Misdirected(await response.text())
-                return web.Response(status=response.status, body=await response.read())
-        except aiohttp.ClientConnectorError as error:
-            # Safe to retry: nothing was sent.
-            raise Misdirected(f"cannot connect to {address}: {error}") from error
-        except aiohttp.ClientError:
+            status, body = await send(self._peers, address, request.raw_path, body, request.method)
+        except OutcomeUnknown, aiohttp.ClientError, TimeoutError:
             return web.Response(status=502, text="the owner was lost, and may have processed this")
+        return web.Response(status=status, body=body)
+
+
+def is_forwarded(request: web.Request) -> bool:
+    """Whether another process has sent the request, which is then never forwarded again."""
+    return MEANT_FOR in request.headers
 
 
 async def _return_shard(shard: Shard) -> Shard:
@@ -153,7 +163,7 @@ async def _return_shard(shard: Shard) -> Shard:
 
 async def until_signalled(executor: Executor, address: str) -> None:
     """Print a ready line, then wait for SIGTERM or SIGINT."""
-    print(f"ready {executor.name} http://{address}", flush=True)  # noqa: T201
+    print(f"ready {executor.name} http://{address.rpartition('@')[2]}", flush=True)  # noqa: T201
     await executor.run_until_signalled()
 
 

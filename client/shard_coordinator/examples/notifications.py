@@ -13,13 +13,14 @@ import os
 import sys
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final
 
 import aiohttp
 import msgspec
 from aiohttp import web
 
-from shard_coordinator import Executor, Misdirected, Operator, Router, Shard, SqlStore, Switchboard
+from shard_coordinator import Executor, Operator, Router, Shard, SqlStore, Switchboard
 from shard_coordinator.examples.frontend import (
     FINISH_TIMEOUT_S,
     Arguments,
@@ -27,6 +28,7 @@ from shard_coordinator.examples.frontend import (
     serving,
     until_signalled,
 )
+from shard_coordinator.examples.transport import open_session, post_batch, read_batch
 from shard_coordinator.stored import StoredValue
 
 NAMESPACE: Final = "devices"
@@ -37,8 +39,6 @@ PUSH_TIMEOUT_S: Final = 5.0
 STARTS_MAX: Final = 500
 """Far above the default, so that the starts that wait after a crash do not delay new devices."""
 OUTBOX_MAX: Final = 1_000
-
-type Batch = dict[str, list[str]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +52,9 @@ class Device:
 class Notifications:
     """One process of the service."""
 
+    _address: str
     _http: aiohttp.ClientSession
+    _peers: aiohttp.ClientSession
     _executor: Executor[Device]
     _switchboard: Switchboard
 
@@ -86,8 +88,8 @@ class Notifications:
 
     async def on_messages(self, request: web.Request) -> web.Response:
         """POST /messages: store the messages of any devices, and list those that have failed."""
-        batch = await _read_batch(request)
-        result = await self._switchboard.call_many(batch, self._store, self._forward)
+        batch, forward = await _read_messages(request), partial(post_batch, self._peers)
+        result = await self._switchboard.call_many(batch, self._store, forward)
         not_stored = result.invalid | result.parked | result.refused | result.timed_out
         return web.json_response(
             {
@@ -96,16 +98,9 @@ class Notifications:
             }
         )
 
-    async def _forward(self, address: str, batch: Batch) -> list[str | dict[str, str]]:
-        try:
-            async with self._http.post(f"http://{address}/owned", json=batch) as response:
-                return list(await response.json())
-        except aiohttp.ClientConnectorError as error:  # nothing was sent
-            raise Misdirected(str(error)) from error
-
-    async def on_owned(self, request: web.Request) -> web.Response:
-        """POST /owned: store the part of a batch that another process has forwarded."""
-        batch = await _read_batch(request)
+    async def on_batch(self, request: web.Request) -> web.Response:
+        """POST /batch: store the part of a batch that another process has forwarded."""
+        batch = await read_batch(request, self._address, dict[str, list[str]])
         return web.json_response(await self._executor.receive(batch, self._store))
 
     async def _store(self, shard: Shard, messages: list[str]) -> None:
@@ -123,18 +118,19 @@ class Notifications:
             await operator.create_namespace(NAMESPACE, policy={"idle_shard_ttl_s": IDLE_S})
         app = web.Application()
         app.router.add_post("/messages", self.on_messages)
-        app.router.add_post("/owned", self.on_owned)
+        app.router.add_post("/batch", self.on_batch)
         connector = aiohttp.TCPConnector(limit=0)  # pushes must not wait for each other
         async with (
             aiohttp.ClientSession(connector=connector, raise_for_status=True) as self._http,
+            open_session() as self._peers,
             Router(endpoints, namespace=NAMESPACE) as router,
-            serving(app, self._options.port) as address,
+            serving(app, self._options.port) as self._address,
         ):
             self._executor = Executor(
                 endpoints,
                 namespace=NAMESPACE,
                 name=self._options.name,
-                address=address,
+                address=self._address,
                 state=self.open_device,
                 finish_timeout_s=FINISH_TIMEOUT_S,
                 max_concurrent_callbacks=STARTS_MAX,
@@ -142,10 +138,10 @@ class Notifications:
             self._executor.task(self.push_messages)
             self._switchboard = Switchboard(self._executor, router)
             async with self._executor:
-                await until_signalled(self._executor, address)
+                await until_signalled(self._executor, self._address)
 
 
-async def _read_batch(request: web.Request) -> Batch:
+async def _read_messages(request: web.Request) -> dict[str, list[str]]:
     try:
         return msgspec.json.decode(await request.read(), type=dict[str, list[str]])
     except (msgspec.DecodeError, UnicodeDecodeError) as error:

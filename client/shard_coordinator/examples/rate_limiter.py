@@ -92,7 +92,7 @@ class Limiter:
             )
             executor.shard(self._buckets.run)
             async with self._frontend.open(
-                executor, Router(options.endpoints, namespace=NAMESPACE)
+                executor, Router(options.endpoints, namespace=NAMESPACE), address
             ):
                 await until_signalled(executor, address)
 

@@ -21,10 +21,10 @@ from aiohttp import web
 from shard_coordinator import Executor, FencedOut, Operator, Router, Shard
 from shard_coordinator.examples.frontend import (
     FINISH_TIMEOUT_S,
-    FORWARDED_BY,
     Arguments,
     Frontend,
     Handler,
+    is_forwarded,
     main,
     serving,
     until_signalled,
@@ -120,7 +120,7 @@ class TaskLists:
         ends_at = time.monotonic() + WAIT_S
         while True:
             response = await self._serve(request, self._poll, is_poll=True)
-            is_last = FORWARDED_BY in request.headers or time.monotonic() >= ends_at
+            is_last = is_forwarded(request) or time.monotonic() >= ends_at
             if response.status != 204 or is_last:
                 return response
 
@@ -175,7 +175,7 @@ class TaskLists:
             )
             executor.shard(self.run_list)
             async with self._frontend.open(
-                executor, Router(options.endpoints, namespace=NAMESPACE)
+                executor, Router(options.endpoints, namespace=NAMESPACE), address
             ):
                 await until_signalled(executor, address)
 

@@ -552,7 +552,7 @@ async def test_a_shell_executor_does_not_repeat_a_stop_that_fails_by_itself(tmp_
 def test_every_example_is_listed_and_says_how_it_is_started():
     package_docstring = (FOLDER / "__init__.py").read_text()
     for path in FOLDER.iterdir():
-        # `__init__.py` is the list itself, and `frontend.py` is shared code, not an example.
-        if path.suffix in {".py", ".sh"} and path.stem not in {"__init__", "frontend"}:
+        # `__init__.py` is the list itself, and the other two are shared code.
+        if path.suffix in {".py", ".sh"} and path.stem not in {"__init__", "frontend", "transport"}:
             assert path.stem in package_docstring
             assert "shard_coordinator.examples" in path.read_text() or path.suffix == ".sh"

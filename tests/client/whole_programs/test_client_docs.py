@@ -22,7 +22,6 @@ import sys
 import types
 from pathlib import Path
 
-import aiohttp
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
@@ -30,6 +29,7 @@ from aiohttp.test_utils import TestServer
 import shard_coordinator
 from coordinator.demo.ports import free_ports
 from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router, Stored
+from shard_coordinator.examples import transport
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
 from tests.client.callback_log import noop
@@ -59,6 +59,7 @@ def test_every_code_block_is_tested():
     # tests/docs/test_adoption.py runs these.
     elsewhere = {"placement", "worker", "move-back", "check-back", "unpin", "clean-up"}
     elsewhere |= {"lists", "poll", "switchboard"}  # in tests/docs/matching/
+    elsewhere |= {"transport"}  # in tests/client/examples/test_transport.py
     elsewhere |= {"health"}  # in tests/client/executor/session/test_health_example.py
     assert set(PYTHON_BLOCKS) - elsewhere == {
         "task",
@@ -310,18 +311,15 @@ async def test_the_batch_example_delivers_over_http_once_its_server_listens(clus
     async with (
         Executor(cluster.endpoints, namespace=namespace, name="a", **options) as executor,
         Router(cluster.endpoints, namespace=namespace) as router,
-        aiohttp.ClientSession() as http,
+        transport.open_session() as http,
     ):
-        page = run_block(
-            "batch", executor=executor, router=router, http=http, save_events=save_events
-        )
-        with pytest.raises(Misdirected):
-            await page["post"](options["address"], {})
+        names = run_block("transport", address=options["address"], save_events=save_events)
+        page = run_block("batch", **names, executor=executor, router=router, http=http)
         events = {"lamp": ["on"], "door": ["open", "shut"]}
         publishing = asyncio.create_task(page["publish"](events))
         await router.lookup("lamp")
         app = web.Application()
-        app.router.add_post("/events", page["on_events"])
+        app.router.add_post("/batch", page["on_batch"])
         async with TestServer(app, port=port):
             assert not await publishing
     assert saved == events
