@@ -11,12 +11,8 @@ outcome is worse than a rejection.
 """
 
 import asyncio
-import concurrent.futures
-import contextvars
 import logging
-import sys
-from collections.abc import Awaitable, Callable, Coroutine, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
@@ -348,21 +344,3 @@ class BatchCall[K: Key, V]:
         if not self._has_logged:  # a bug in the caller's function must not go unnoticed
             self._has_logged = True
             _log.warning("batch_outcome_unknown address=%s error=%r", address, error)
-
-
-@contextmanager
-def in_threads[**P, R](function: Callable[P, R]) -> Iterator[Callable[P, Coroutine[Any, Any, R]]]:
-    """Yield an async form of a function, for which no call waits for a free thread.
-
-    The queues limit the calls. The exit does not wait for one that has been given up.
-    """
-    pool = concurrent.futures.ThreadPoolExecutor(sys.maxsize, "shard-coordinator-batch")
-
-    async def call(*args: P.args, **options: P.kwargs) -> R:
-        work = partial(contextvars.copy_context().run, partial(function, *args, **options))
-        return await asyncio.get_running_loop().run_in_executor(pool, work)
-
-    try:
-        yield call
-    finally:
-        pool.shutdown(wait=False)
