@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from shard_coordinator import Executor
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.runs.run_kinds import forever, new_executor
 
@@ -35,6 +36,31 @@ async def test_on_a_pinned_shard_it_runs_again_only_for_a_request(kind, clean_up
         await cluster.advance(30)
     assert runs == [[], ["first"], ["second"]]
     assert "shard_body_failed" not in caplog.text
+
+
+async def test_a_status_page_reads_a_pinned_shard_without_running_its_task_again():
+    shards = {}
+
+    async def progress(shard):
+        shards[shard.key] = shard
+        yield {"runs": 0}
+        del shards[shard.key]
+
+    async def import_once(shard, state):
+        state["runs"] += 1
+        await asyncio.sleep(3)
+        shard.finish()
+
+    async with LocalCluster() as cluster:
+        executor = Executor(cluster.endpoints, namespace="test", name="a", state=progress)
+        executor.task(import_once)
+        async with executor:
+            await cluster.place({"import": "a"}, is_pinned=True)
+            await cluster.advance(10)
+            for _ in range(3):
+                await cluster.advance(10)
+                assert "import" in executor.running()
+                assert executor.state(shards["import"]) == {"runs": 1}
 
 
 @pytest.mark.parametrize("is_pinned", [False, True])
