@@ -1,7 +1,7 @@
 """Begins runs when they are due and a slot is free."""
 
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC
 from functools import partial
 from typing import Final
@@ -10,8 +10,9 @@ from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
-from shard_coordinator.executor.jobs.attempts import Attempt
+from shard_coordinator.executor.jobs.attempts import Attempt, Check
 from shard_coordinator.executor.jobs.load import JobLoad
+from shard_coordinator.executor.jobs.off_checks import OffCheck
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.results import Results
@@ -84,7 +85,7 @@ class Dispatcher:
             until_ms = self._results.last_retry_waits_until(job, now_ms)
             if until_ms is None and self._may_begin(job, run):
                 self._queue.discard(job)
-                self._begin(job, run.handle, now_ms)
+                self._begin_or_skip(job, run.handle, now_ms)
             else:
                 job.postpone(until_ms or now_ms + _POSTPONE_MS)
                 self._queue.put(job)
@@ -96,17 +97,43 @@ class Dispatcher:
             return run.is_serving and run.handle.may_act() and not run.handle.activity.is_stopping
         return run.admits_jobs and not self._records.awaits_first(job.record)
 
+    def _begin_or_skip(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
+        check = job.check_of_next_run
+        if check is not None and (call := check.due_call(now_ms)) is not None:
+            attempt = Check(call, shard, job.record.next_ms, now_ms, self._load.slots, zone=UTC)
+            on_end = partial(self._end_check, check, attempt)
+            self._start(job, attempt, partial(check.log_error, shard), on_end)
+        elif check is not None and check.is_off:
+            self._results.record_skip(job)
+            self._queue.put(job)
+        else:
+            self._begin(job, shard, now_ms)
+
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
         definition = job.definition if job.lookup is None else job.lookup.next_call()
         zone = UTC if job.schedule is None else job.schedule.zone
         attempt = Attempt(definition, shard, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
+        self._results.record_begin(job, attempt)
+        on_end = partial(self._results.record_end, job, attempt)
+        self._start(job, attempt, partial(self._fail, job), on_end)
+
+    def _start(
+        self,
+        job: ShardJob,
+        attempt: Attempt,
+        on_failure: Callable[[BaseException], object],
+        on_end: Callable[[], object],
+    ) -> None:
         self._running[job] = attempt
         self._with_slot.add(job)
-        self._results.record_begin(job, attempt)
-        shard.activity.begin(attempt)
-        fail, release_slot = partial(self._fail, job), partial(self._release_slot, job)
-        attempt.start(self._threads, self._pacer, self._recorder, fail, release_slot)
-        attempt.task.add_done_callback(lambda _: self._end(job))
+        attempt.shard.activity.begin(attempt)
+        release_slot = partial(self._release_slot, job)
+        attempt.start(self._threads, self._pacer, self._recorder, on_failure, release_slot)
+        attempt.task.add_done_callback(lambda _: self._end(job, on_end))
+
+    def _end_check(self, check: OffCheck, attempt: Attempt) -> None:
+        now_ms = self._records.now_ms()
+        check.take_result(attempt.result, now_ms, has_succeeded=attempt.has_succeeded)
 
     def _fail(self, job: ShardJob, error: BaseException) -> None:
         self._results.record_error(job, self._running[job], error)
@@ -115,10 +142,10 @@ class Dispatcher:
         self._with_slot.discard(job)
         self.begin_due_runs()
 
-    def _end(self, job: ShardJob) -> None:
+    def _end(self, job: ShardJob, record: Callable[[], object]) -> None:
         self._with_slot.discard(job)
         attempt = self._running.pop(job)
-        self._results.record_end(job, attempt)
+        record()
         attempt.shard.activity.end(attempt)
         if (tenant := self._tenants.get(attempt.shard.key)) is not None:
             self._enqueue(job)

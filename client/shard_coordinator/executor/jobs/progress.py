@@ -11,9 +11,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from shard_coordinator.executor.jobs import record_errors
-from shard_coordinator.executor.jobs.definitions import Job
+from shard_coordinator.executor.jobs.definitions import Job, PerShard
 from shard_coordinator.executor.jobs.edits import Edit
 from shard_coordinator.executor.jobs.lookups import Lookup
+from shard_coordinator.executor.jobs.off_checks import OffCheck
 from shard_coordinator.executor.jobs.retries import (
     FailedRuns,
     Failure,
@@ -47,6 +48,7 @@ class ShardJob:
         "is_edited",
         "is_extra_run",
         "lookup",
+        "off_check",
         "ready_ms",
         "record",
         "requested_ms",
@@ -68,6 +70,7 @@ class ShardJob:
         self.failed: FailedRuns | None = None
         self.schedule: Schedule | None = None
         self.lookup: Lookup | None = None
+        self.off_check: OffCheck | None = None  # once its own schedule has been read
         self.requested_ms: int | None = None  # of the first request that waits for a run
         self.is_extra_run = False  # the latest run was requested outside the schedule
         self.edit = edit  # until the schedule has been read for good
@@ -138,6 +141,8 @@ class ShardJob:
         # A due time that has passed during the lookup is not skipped. An edit has its own times.
         at_ms = min(self.started_ms, now_ms) if self.edit is None else now_ms
         self._adopt(lookup.schedule(), at_ms, is_new=lookup.is_new)
+        if isinstance(source := self.definition.schedule, PerShard):
+            self.off_check = OffCheck(self.definition, source, now_ms)
         if not (self.has_new_version or self._awaits_restart):
             self.edit = None
 
@@ -155,6 +160,17 @@ class ShardJob:
             wait_ms = (record.error_ms - record.next_ms) // 2
             self.failed = FailedRuns(now_ms, count=1, wait_ms=wait_ms)
         self.plan(now_ms)
+
+    @property
+    def check_of_next_run(self) -> OffCheck | None:
+        """The check that can skip the next attempt. An operator's request always runs."""
+        return None if self.schedule is None or self.requested_ms else self.off_check
+
+    def skip(self, now_ms: int) -> None:
+        """Drop the run that is due, and its failure, because the job has been turned off."""
+        next_ms = self.after(max(now_ms, self.record.next_ms))
+        self.record = replace(self.record, next_ms=next_ms, error="", error_ms=0)
+        self.ready_ms, self.failed = next_ms, None
 
     def plan(self, now_ms: int) -> None:
         """Fit the record to the schedule and the clock, which may both have changed."""

@@ -59,6 +59,14 @@ class Results:
         """Ask the job, given the results of the other shards."""
         return job.last_retry_waits_until(self._failures.worked_ms(job), now_ms)
 
+    def record_skip(self, job: ShardJob) -> None:
+        """Follow a due time at which the job was off."""
+        was_failing = job.failed is not None
+        job.skip(self._records.now_ms())
+        self._failures.record_plan(job)
+        if was_failing or not job.is_frequent:
+            self._records.write(job.record)
+
     def record_begin(self, job: ShardJob, attempt: Attempt) -> None:
         """Follow an attempt that begins."""
         self._requests.record_begin(job, attempt)
