@@ -52,18 +52,17 @@ async def catch_callback(
     """
     try:
         await call
-    except asyncio.CancelledError:
-        if is_cancelling():
+    except (Exception, asyncio.CancelledError) as error:
+        is_cancellation = isinstance(error, asyncio.CancelledError)
+        if is_cancellation and is_cancelling():
             raise
-        return asyncio.CancelledError("the callback cancelled itself")
-    except Exception as error:  # noqa: BLE001 - user code
         _log.exception(
             "callback_failed callback=%s namespace=%s shard=%s",
             getattr(function, "__name__", function),
             getattr(shard, "namespace", "-"),
             getattr(shard, "key", "-"),
         )
-        return error
+        return asyncio.CancelledError("the callback cancelled itself") if is_cancellation else error
     return None
 
 

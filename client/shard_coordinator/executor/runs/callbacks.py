@@ -7,6 +7,7 @@ from typing import Final
 
 from shard_coordinator._support.contexts import executor_context
 from shard_coordinator._support.frameworks.calls import StartAndStop
+from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import is_async, run_callback
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.run import Run
@@ -40,8 +41,9 @@ class CallbackRun(Run):
         with self.scope.entered():
             try:
                 await run_callback(self._on_start, self._shard)
-            except Exception:
-                await self.scope.close()
+            except (Exception, asyncio.CancelledError) as error:
+                if isinstance(error, Exception) or not is_cancelling():
+                    await self.scope.close()
                 raise
         self.scope.note_started()
 

@@ -93,7 +93,7 @@ async def test_a_function_that_hangs_stops_no_run_and_takes_one_thread(site, kin
 
     await start(site, every=plain if kind == "plain" else hanging)
     try:
-        assert await runs_within(site, 1900) == 3
+        assert await runs_within(site, 1800) == 3
     finally:
         may_end.set()
     assert len(calls) == (2 if kind == "plain" else 4)
