@@ -282,7 +282,8 @@ class LeaderLoop:
             return
         for name, ends_at in self.restart.hold_ends.items():
             namespace = self._store.state.namespaces.get(name)
-            if now < ends_at and namespace is not None and namespace.clean_stops.epochs:
+            has_records = namespace and (namespace.clean_stops.epochs or namespace.wakes.has_clean)
+            if now < ends_at and has_records:
                 command = ForgetCleanStops(namespace=name)
                 with contextlib.suppress(OutcomeUnknown, Overloaded):  # the next step tries again
                     _log_decision(command, await self._store.execute(command))

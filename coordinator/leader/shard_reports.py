@@ -3,8 +3,9 @@
 import logging
 from collections.abc import Iterable
 
-from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops, Refused
+from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops
 from coordinator.core.failures.trackers.last_errors import fenced_epoch
+from coordinator.core.failures.trackers.unasked import has_never_started
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.shielded import run_shielded
 from coordinator.runtime.clock import Clock
@@ -24,7 +25,8 @@ class ShardReports:
     async def end_shards(self, command: EndShards, *, is_early: bool = False) -> Outcome:
         """Commit an owner's request to retire shards, unless it would change nothing."""
         view, outcome = self._loop.view(command.namespace), self._store.check(command)
-        if view is None or isinstance(outcome, Refused) or not outcome.count:
+        has_effect = isinstance(outcome, Applied) and (outcome.count or command.cancels_wakes)
+        if view is None or not has_effect:
             return outcome
 
         async def commit() -> Outcome:
@@ -52,6 +54,7 @@ class ShardReports:
         if isinstance(outcome, Applied):
             view[1].traffic.unsaved.record_failed_stops(view[0], command.executor, command.stops)
         for failed in command.stops:
+            view[1].failing_keys.pop(failed.key, None)  # it has started
             view[1].stats.failed_stops_total[failed.cause] += 1
             log.error(
                 "stop_failed namespace=%s executor=%s shard=%s cause=%s error=%s",
@@ -76,10 +79,14 @@ class ShardReports:
 
     def record_timeouts(
         self, namespace: str, executor: str, failures: Iterable[tuple[str, int, float, float]]
-    ) -> None:
-        """Keep the two timeouts of failed starts, given after their keys and epochs."""
+    ) -> list[str]:
+        """Keep the two timeouts of failed starts, given after their keys and epochs.
+
+        Returns the keys that would stay for ever if a later leader took them to have started.
+        """
         if (view := self._loop.view(namespace)) is None:
-            return
+            return []
+        never_started: list[str] = []
         (state, soft), now = view, self._clock.monotonic()
         for key, epoch, idle_s, new_s in failures:
             shard = state.shards.get(key)
@@ -87,10 +94,13 @@ class ShardReports:
                 continue
             if soft.tasks.order_for(shard) is None:
                 soft.failing_keys.record_failure(
-                    shard, now, idle_timeout_s=idle_s, new_timeout_s=new_s
+                    state, shard, now, idle_timeout_s=idle_s, new_timeout_s=new_s
                 )
+                if new_s and not idle_s and has_never_started(state, shard):
+                    never_started.append(key)
             else:  # it has run, and was given up
                 soft.failing_keys.pop(key, None)
+        return never_started
 
     def record_fences(self, namespace: str, errors: Iterable[tuple[str, int, str]]) -> None:
         """Look for fences that are ahead of this cluster, given keys, fence epochs and errors."""

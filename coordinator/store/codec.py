@@ -43,6 +43,7 @@ from coordinator.core.model.shard import (
     values_of,
 )
 from coordinator.core.model.types import CloseCause, Executor, Namespace, Reservation
+from coordinator.core.model.wakes import Wake
 from coordinator.core.state.namespace import NamespaceImage, NamespaceState
 from coordinator.core.state_machine import ClusterImage, ClusterState, MovedMember
 from coordinator.store import added_fields
@@ -340,6 +341,9 @@ _PARTS: Final[dict[str, Any]] = {
     "failure_marks": list[tuple[str, FailureMark]],
     "clean_stops": list[tuple[str, int]],
     "park_ends": list[tuple[str, int]],
+    "never_started": list[tuple[str, int]],
+    "wakes": list[tuple[str, Wake]],
+    "doubted": int,
     "end": _End,
 }
 """Snapshot part types by tag. Tags are stored and never change."""
@@ -358,6 +362,9 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "failure_marks": lambda namespace, rows: namespace.failure_marks.update(rows),
     "clean_stops": NamespaceState.load_clean_stops,
     "park_ends": lambda namespace, rows: namespace.park_ends.update(rows),
+    "never_started": lambda namespace, rows: namespace.never_started.epochs.update(rows),
+    "wakes": NamespaceState.load_wakes,
+    "doubted": lambda namespace, revision: setattr(namespace.wakes, "doubted_revision", revision),
 }
 _EXTENDED_PARTS: Final = {
     tag for tag, kind in _PARTS.items() if added_fields.newest_format(kind) > FORMAT
@@ -430,6 +437,10 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("failure_marks", _drain_rows(namespace.failure_marks))
         yield from _lazy_parts("clean_stops", iter(namespace.clean_stops.items()))
         yield from _lazy_parts("park_ends", iter(namespace.park_ends.items()))
+        yield from _lazy_parts("never_started", iter(namespace.never_started.items()))
+        yield from _lazy_parts("wakes", iter(namespace.wakes))
+        if namespace.doubted_revision:
+            yield "doubted", namespace.doubted_revision
 
 
 def _drain_rows(records: Mapping[str, DrainedShard | FailureMark]) -> Iterator[tuple[str, Any]]:

@@ -32,6 +32,7 @@ from coordinator.core.model.types import (
     Placement,
     TargetKind,
 )
+from coordinator.core.model.wakes import Wake
 from tests.core.command_builders import NS
 from tests.core.placeholders import (
     CURRENT_EPOCH,
@@ -98,6 +99,9 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
         ),
     ),
     "is_idle": (False, True),
+    "needs_confirmation": (False, True, True),
+    "cancels_wakes": (False, False, True),
+    "only_asleep": (False, False, True),
     "is_crash": (False, True, True),
     "is_batched": (False, False, True),
     "has_exited": (False, False, True),
@@ -196,10 +200,19 @@ def _draw_field(kind: type[commands.Command], name: str, pick: Pick) -> Any:  # 
                 )
                 for _ in range(pick((0, 1, 3)))
             )
-        case "keys" | "pins" | "parks" | "reset" | "recovered":
+        case "keys" | "pins" | "parks" | "reset" | "recovered" | "never_started":
             return tuple(pick(KEYS) for _ in range(pick((0, 1, 2, 4))))
         case "claims" | "released" | "prepared" | "failed" | "clean_stops":
             return tuple(Claim(pick(KEYS), pick(_EPOCHS)) for _ in range(pick((0, 1, 1, 3))))
+        case "ends":
+            return tuple(
+                commands.ConfirmedEnd(
+                    key, pick(_EPOCHS), pick((None, 1, 9)), 0, pick((False, True))
+                )
+                for key in pick(((), KEYS))
+            )
+        case "wakes":
+            return pick(((), ((pick(KEYS), Wake(pick((1, 9)))),)))
         case "placements":
             return tuple(Placement(pick(KEYS), pick(EXECUTORS)) for _ in range(pick((0, 5, 5))))
         case "given_up" | "incarnations":

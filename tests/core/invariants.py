@@ -40,6 +40,19 @@ def invariant_violations(state: ClusterState) -> list[str]:
     return errors
 
 
+def _wake_violations(namespace: NamespaceState) -> list[str]:
+    wakes, shards = namespace.wakes, namespace.shards
+    asleep = sorted((wake.at_ms, key) for key, wake in wakes.by_key.items() if key not in shards)
+    errors = [] if [*wakes.asleep.starting_at()] == asleep else ["the order of wakes is wrong"]
+    for key, wake in wakes.by_key.items():
+        shard = shards.get(key)
+        if not wake.is_final and (shard is None or shard.fate is not Fate.RETIRED):
+            errors.append(f"key {key!r} has an unconfirmed end, but is not ending")
+        if wake.is_final and wake.at_ms is None:
+            errors.append(f"key {key!r} has a wake without a time")
+    return errors
+
+
 def namespace_violations(namespace: NamespaceState) -> list[str]:
     # An image holds only the tables, so loading it builds every index from scratch.
     rebuilt = NamespaceState.from_image(namespace.image())
@@ -56,6 +69,7 @@ def namespace_violations(namespace: NamespaceState) -> list[str]:
         for key, epoch in namespace.clean_stops.epochs.items()
         if key not in namespace.shards or epoch > namespace.shards[key].epoch
     )
+    errors.extend(_wake_violations(namespace))
     errors.extend(
         f"shard {key!r} has an expiry, but no operator's park"
         for key in namespace.park_ends

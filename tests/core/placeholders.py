@@ -54,6 +54,10 @@ def resolve_placeholders(entry: commands.Entry, state: ClusterState) -> commands
                 prepared=_resolve_claims(state, entry.prepared),
                 failed=_resolve_claims(state, entry.failed),
                 clean_stops=_resolve_claims(state, entry.clean_stops),
+                ends=tuple(
+                    replace(end, epoch=_resolve_epoch(state, end.key, end.epoch))
+                    for end in entry.ends
+                ),
             )
         case _:
             return entry

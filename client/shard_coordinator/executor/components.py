@@ -25,7 +25,9 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.session.retirement import RetirementReporter
 from shard_coordinator.executor.session.start_reports import StartReporter
 from shard_coordinator.executor.shards.failures import FailureLog
+from shard_coordinator.executor.shards.idle_ends import IdleEnds
 from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.shards.wakes import Wakes
 from shard_coordinator.network.connection import Connection
 from shard_coordinator.ownership.activity import Activity
 from shard_coordinator.ownership.lease import LeaseState
@@ -102,15 +104,20 @@ def build_components(
     def incarnation() -> str:
         return heartbeats.incarnation
 
-    def timeout_of_failing_key(key: str, epoch: int) -> float | None:
+    def timeouts_of_failing_key(key: str, epoch: int) -> tuple[float, float]:
+        """Return the timeout of any shard, and that of one that has never started. 0 is none."""
         if runner.is_kept(key):
-            return None
+            return 0.0, 0.0
         # The leader would take a failed restart for a shard that has never started, and remember
         # that. It gets the timeout with the next failure, which is in another assignment.
         if runner.may_be_restart(epoch):
-            return None
-        timeout_s = runner.idle_ttl_s or 0.0
-        return timeout_s if timeout_s < math.inf else 0.0
+            return 0.0, 0.0
+        idle_s = ttl_s if (ttl_s := runner.idle_ttl_s or 0.0) < math.inf else 0.0
+        new_s = max((one.new_timeout_s for one in participants), default=0.0)
+        if any(one.stores_all_state for one in participants) and not wakes.sources:
+            return idle_s, new_s
+        # A shard that has run code may have work left, which only its next start can find.
+        return 0.0, min(filter(None, (idle_s, new_s)), default=0.0)
 
     def send_heartbeat() -> None:
         heartbeats.send_now()
@@ -136,17 +143,19 @@ def build_components(
         profile,
         connection,
         incarnation=incarnation,
-        idle_timeout_s=timeout_of_failing_key,
-        new_timeout_s=lambda: max((one.new_timeout_s for one in participants), default=0.0),
+        timeouts_s=timeouts_of_failing_key,
         may_confirm=may_confirm_stops,
+        clock=clock,
         rng=rng,
         on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
     )
+    wakes = Wakes(clock, lambda: heartbeats.response)
     runner = ShardRunner(
         profile.namespace,
         code,
         FailureLog(clock, rng, report_now=send_heartbeat),
         participants,
+        ends=IdleEnds(wakes, clock, acks.add),
         clock=clock,
         concurrency_max=concurrency_max,
         finish_timeout_s=finish_timeout_s,

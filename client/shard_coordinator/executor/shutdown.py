@@ -111,7 +111,7 @@ class GracefulShutdown:
                 await self._components.acks.flush_failed_stops()
                 await self._report_interruptions()
                 if runner.state is LeaseState.CONNECTED and not self._has_failed.is_set():
-                    await self._components.acks.flush_clean_stops()
+                    await self._components.acks.flush_confirmations()
 
     async def _report_interruptions(self) -> None:
         runner, heartbeats = self._components.runner, self._components.heartbeats

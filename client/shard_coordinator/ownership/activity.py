@@ -114,6 +114,7 @@ class ShardTaskScope(abc.ABC):
 
     activity: Activity
     is_in_thread = False
+    knows_of_stop = False
 
     @property
     @abc.abstractmethod

@@ -126,12 +126,14 @@ class HandleState:
         "lease",
         "memory",
         "meter",
+        "must_report_finish",
         "on_failure",
         "on_finish",
         "on_measurement",
         "participants",
         "refuse_memory",
         "was_prepared",
+        "was_told_to_stop",
     )
 
     def __init__(self, key: str, epoch: int, lease: Lease, now: float) -> None:
@@ -139,6 +141,8 @@ class HandleState:
         self.epoch = epoch
         self.lease = lease  # belongs to the incarnation that started the shard
         self.is_granted = False  # true from the beginning of the start until the stop begins
+        self.was_told_to_stop = False  # some of its code has learned that it must stop
+        self.must_report_finish = False  # before its release, or the next owner would run it again
         self.is_started = False  # `on_start` succeeded
         self.ends_at = math.inf  # finite once lease renewals no longer cover this shard
         self.end_cause = LEASE_ENDED  # what has set `ends_at`
@@ -315,6 +319,7 @@ class Shard:
         sets it too, a drain first waits for the shard's jobs, and it stays true for that call.
         """
         if is_wanted := self._is_wanted(self.activity.own_scope()):
+            self._state.was_told_to_stop = True
             self.activity.note_stop_seen()
         if self.activity.scope is not None:
             self.activity.scope.note_stop_check()
@@ -330,6 +335,7 @@ class Shard:
         self.activity.note_stop_seen()
         try:
             await self.activity.wait_until(lambda: self._is_wanted(scope))
+            self._state.was_told_to_stop = True
         finally:
             if scope is not None and not self.activity.is_wanted:
                 scope.set_stop_seen(is_seen=False)
@@ -381,11 +387,22 @@ class Shard:
         state = self._state
         now, finished_at = self._clock(), self.activity.finished_at
         if state.is_granted and (finished_at is None or now < finished_at):
+            state.must_report_finish = not self._may_have_work_left()
             self.activity.finished_at = now
             self.activity.note_stop_seen()
             self.activity.notify()
             if state.on_finish is not None:
                 state.on_finish(self)
+
+    def _may_have_work_left(self) -> bool:
+        """Whether a call of `finish` must not overtake a move that has begun.
+
+        Code that knows of the stop may have left its work because of it. A key that only this
+        executor's list lacks may be moving to one that lists it.
+        """
+        activity, scope = self.activity, self.activity.scope
+        is_known = self._state.was_told_to_stop or (scope is not None and scope.knows_of_stop)
+        return is_known or activity.is_stopping or activity.was_unlisted
 
     @property
     def is_finished(self) -> bool:

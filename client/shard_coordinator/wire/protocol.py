@@ -217,6 +217,15 @@ class FailedStop(Struct, frozen=True, omit_defaults=True):
     fence_epoch: int = 0  # the store's epoch, if the error is a `FencedOut`
 
 
+class EndRef(Struct, frozen=True, omit_defaults=True):
+    """A stopped shard that was not used after its report as idle."""
+
+    key: str
+    epoch: int
+    wake_in_s: float | UnsetType | None = UNSET  # unset, an earlier owner's wake stays
+    used_ms: int = 0
+
+
 class Acks(Struct, frozen=True, omit_defaults=True):
     """Completed steps, failed starts and requests to retire. Safe to send late or twice."""
 
@@ -230,6 +239,8 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     clean_stops: list[EpochRef] = []  # runs that have stopped in time and without an error
     is_early: bool = False  # `idle` ends for lack of room
     only_new: bool = False  # of `idle`, only the shards in their first assignment end
+    confirms_ends: bool = False  # an `idle` shard runs again unless `ends` lists it
+    ends: list[EndRef] = []
 
 
 class IdleOffer(Struct, frozen=True):
@@ -305,6 +316,8 @@ class HeartbeatAnswer(Struct, frozen=True):
     is_outage: bool = False  # most of the namespace fails
     accepts_unused: bool = False  # a leader without it is too old for this kit
     accepts_clean_stops: bool = False  # false until every node has been upgraded
+    accepts_ends: bool = False  # false until every node has been upgraded
+    wakes_are_full: bool = False
     wants_idle_offers: bool = False  # the executor has a limit on its shards
     needs_room: bool = False  # another shard waits for a place
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
@@ -352,6 +365,7 @@ class JobsAnswer(Struct, frozen=True):
     interval_s: float  # between requests for which no start or stop waits
     records: list[JobProgress]
     runs: list[RequestedRun] = []
+    used_ms: dict[str, int] = {}  # the last use of the shards that their wake has just created
 
 
 # Responses to routers

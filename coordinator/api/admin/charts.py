@@ -205,6 +205,7 @@ def _build_placement(
         vacant=unassigned,
         reserved=reserved,
         parked=len(namespace.shards) - owned - unassigned,
+        asleep=namespace.wakes.asleep_count,
         starting=health[Health.STARTING],
         failing=health[Health.FAILING],
         failing_shards=_failing_views(soft, failing),

@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
+from itertools import batched
 from typing import Final
 
 import msgspec
@@ -23,10 +24,12 @@ from coordinator.api.schemas.transfer import (
     SavedNamespace,
     SavedPause,
     SavedRecords,
+    SavedWake,
     ShardRecord,
 )
 from coordinator.core.model.events import TEXT_CHARS_MAX
 from coordinator.core.model.shard import Fate, Shard
+from coordinator.core.model.wakes import Wake
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.table import ShardsView
 from coordinator.core.tracking.loads.vanished import VanishedLoads
@@ -111,7 +114,7 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     drains = tuple(namespace.drains.values())
     cordons = tuple(cordon for cordon in namespace.cordons.values() if not cordon.is_automatic)
     temporary, jobs = namespace.temporary.copy(), namespace.jobs.copy()
-    park_ends = namespace.park_ends.copy()
+    park_ends, wakes = namespace.park_ends.copy(), namespace.wakes.view()
     part = partial(BackupPart, namespace=info.name)
     action = partial(msgspec.convert, type=SavedAction, from_attributes=True)
 
@@ -140,6 +143,11 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
             if app.leader.view(info.name) != view:  # The captured tables or loads are being freed.
                 break
             yield part(records=SavedRecords(saved_at_ms=at_ms, shards=records))
+        for batch in batched(wakes, RECORDS_MAX):
+            for saved in _batches(_saved_wake(key, wake, at_ms) for key, wake in batch):
+                yield part(records=SavedRecords(saved_at_ms=at_ms, wakes=saved))
+            for progress in _batches(JobProgress.of(k, one) for k, w in batch for one in w.jobs):
+                yield part(records=SavedRecords(saved_at_ms=at_ms, jobs=progress))
         for progress in _batches(JobProgress.of(key, one) for key in jobs for one in jobs[key]):
             yield part(records=SavedRecords(saved_at_ms=at_ms, jobs=progress))
         if app.leader.view(info.name) != view:
@@ -147,6 +155,12 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
             raise ApiError("conflict", detail)
 
     return parts()
+
+
+def _saved_wake(key: str, wake: Wake, now_ms: int) -> SavedWake:
+    """A backup lacks the shards that are ending, so one whose end is not final wakes at once."""
+    at_ms = wake.at_ms if wake.is_final else None
+    return SavedWake(key=key, at_ms=at_ms or now_ms, used_ms=wake.used_ms)
 
 
 def _record(

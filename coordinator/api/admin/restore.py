@@ -44,6 +44,7 @@ from coordinator.core.commands import (
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import Pause
+from coordinator.core.model.wakes import Wake
 from coordinator.core.queries.service import is_in_service
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict, pin_conflicts
 from coordinator.core.rules.transfer import takes_preference
@@ -170,6 +171,7 @@ async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
         cordons=msgspec.convert(body.cordons, tuple[Cordon, ...], from_attributes=True),
         jobs=tuple(progress.keyed_record() for progress in body.jobs),
         saved_at_ms=body.saved_at_ms,
+        wakes=tuple((saved.key, Wake(saved.at_ms, saved.used_ms)) for saved in body.wakes),
     )
     age_s = max(0.0, (command.at_ms - body.saved_at_ms) / 1000)
     return await submit_command(

@@ -108,7 +108,11 @@ def find_shard(ctx: RequestContext[Any]) -> Shard:
     """Return the requested shard, or raise `shard_not_found`."""
     shard = ctx.namespace.shards.get(ctx.key)
     if shard is None:
-        raise ApiError("shard_not_found", f"shard {ctx.key!r} does not exist")
+        wake = ctx.namespace.wakes.by_key.get(ctx.key)
+        state = (
+            "does not exist" if wake is None else f"is asleep until {timestamp(wake.at_ms or 0)}"
+        )
+        raise ApiError("shard_not_found", f"shard {ctx.key!r} {state}")
     return shard
 
 

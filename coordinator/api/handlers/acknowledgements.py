@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterator
 from itertools import batched
+from math import ceil
 from typing import Final
 
 from aiohttp import web
@@ -9,7 +10,7 @@ from msgspec import UNSET
 
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.handlers.executor_access import check_host_scope
-from coordinator.api.handlers.heartbeat_response import accepts_clean_stops
+from coordinator.api.handlers.heartbeat_response import accepts_clean_stops, accepts_ends
 from coordinator.api.http.problems import refused
 from coordinator.api.http.query import check_keys
 from coordinator.api.schemas.data_plane import (
@@ -17,7 +18,14 @@ from coordinator.api.schemas.data_plane import (
     ClaimRecord,
     CursorResponse,
 )
-from coordinator.core.commands import Acknowledge, EndShards, FailedStop, RecordFailedStops, Refused
+from coordinator.core.commands import (
+    Acknowledge,
+    ConfirmedEnd,
+    EndShards,
+    FailedStop,
+    RecordFailedStops,
+    Refused,
+)
 from coordinator.core.failures.trackers.unasked import is_first_assignment
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
 from coordinator.core.model.types import (
@@ -41,24 +49,25 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
     check_keys("finished", [claim.key for claim in body.finished])
     check_keys("failed_stops", [stop.key for stop in body.failed_stops])
     check_keys("clean_stops", [claim.key for claim in body.clean_stops])
+    check_keys("ends", [end.key for end in body.ends])
     reports, name = ctx.app.leader.shard_reports, ctx.namespace_name
     for failures in (body.failed, body.failed_stops):
         reports.record_fences(name, ((f.key, f.fence_epoch, f.error) for f in failures))
     # First, so that whoever sees a release also sees its failure.
     await _record_failed_stops(ctx)
     ends_shards = bool(body.idle or body.finished)
-    steps = (body.released, body.prepared, body.failed, body.clean_stops)
+    steps = (body.released, body.prepared, body.failed, body.clean_stops, body.ends)
     if any(steps) or not (ends_shards or body.failed_stops):
         # A confirmation has no effect after its release, so all are committed by the first one.
-        clean_stops = _clean_stops(ctx)
-        *earlier, last = [clean_stops[batch] for batch in _batches(clean_stops)]
-        for claims in earlier:
-            await _acknowledge(ctx, slice(0), claims)
+        stops, ends = _clean_stops(ctx), _confirmed_ends(ctx)
+        *earlier, last = [(stops[batch], ends[batch]) for batch in _batches(stops, ends)]
+        for confirmations in earlier:
+            await _acknowledge(ctx, slice(0), *confirmations)
         for batch in _batches(body.released, body.prepared, body.failed):
-            await _acknowledge(ctx, batch, [] if batch.start else last)
+            await _acknowledge(ctx, batch, *(([], []) if batch.start else last))
     kept: list[str] = []
     for batch in _batches(body.finished, body.idle):
-        kept += await _end_shards(ctx, body.finished[batch], is_idle=False)
+        kept += await _end_shards(ctx, body.finished[batch], is_idle=False, is_finished=True)
         idle = body.idle[batch]
         if body.only_new:
             kept += [claim.key for claim in idle if not _is_new(ctx, claim.key)]
@@ -98,15 +107,33 @@ def _clean_stops(ctx: RequestContext[AcksRequest]) -> list[Claim]:
     return [Claim(one.key, one.epoch) for one in ctx.body.clean_stops if one.key not in failed]
 
 
+def _confirmed_ends(ctx: RequestContext[AcksRequest]) -> list[ConfirmedEnd]:
+    now_ms = ctx.app.clock.wall_ms() + 1  # rounded up, so that no key wakes before its time
+    return [
+        ConfirmedEnd(
+            end.key,
+            end.epoch,
+            now_ms + ceil(1000 * end.wake_in_s) if isinstance(end.wake_in_s, float) else None,
+            end.used_ms,
+            keeps_wake=end.wake_in_s is UNSET,
+        )
+        for end in (ctx.body.ends if accepts_ends(ctx.app) else ())
+    ]
+
+
 async def _acknowledge(
-    ctx: RequestContext[AcksRequest], batch: slice, clean_stops: list[Claim]
+    ctx: RequestContext[AcksRequest],
+    batch: slice,
+    clean_stops: list[Claim],
+    ends: list[ConfirmedEnd],
 ) -> None:
     body, name = ctx.body, ctx.namespace_name
+    never_started: list[str] = []
     if failed := body.failed[batch]:
         errors = ((f.key, f.epoch, f.error) for f in failed)
         ctx.app.leader.shard_reports.record_start_errors(name, ctx.executor, errors)
         timeouts = ((f.key, f.epoch, f.idle_timeout_s, f.new_timeout_s) for f in failed)
-        ctx.app.leader.shard_reports.record_timeouts(name, ctx.executor, timeouts)
+        never_started = ctx.app.leader.shard_reports.record_timeouts(name, ctx.executor, timeouts)
     command = Acknowledge(
         namespace=name,
         executor=ctx.executor,
@@ -116,6 +143,8 @@ async def _acknowledge(
         failed=tuple(Claim(claim.key, claim.epoch) for claim in failed),
         at_ms=ctx.app.clock.wall_ms(),
         clean_stops=tuple(clean_stops),
+        ends=tuple(ends),
+        never_started=tuple(never_started if accepts_ends(ctx.app) else ()),
     )
     outcome = await ctx.app.store.execute(command)
     if isinstance(outcome, Refused):
@@ -139,6 +168,8 @@ async def _end_idle_shards(
     ctx: RequestContext[AcksRequest], claims: list[ClaimRecord]
 ) -> list[str]:
     namespace, is_early = ctx.namespace, ctx.body.is_early
+    if ctx.body.confirms_ends and not accepts_ends(ctx.app):
+        return [claim.key for claim in claims]
     if namespace.info.policy.idle_shard_ttl_s is not None:
         return await _end_shards(ctx, claims, is_idle=True, is_early=is_early)
     # The executor has its own timeout. The rule for idle shards needs the policy's, so the
@@ -154,6 +185,7 @@ async def _end_shards(
     *,
     is_idle: bool,
     is_early: bool = False,
+    is_finished: bool = False,
 ) -> list[str]:
     """Begin to retire shards, and return the keys of those that are exempt."""
     if not claims:
@@ -164,6 +196,8 @@ async def _end_shards(
         incarnation=ctx.body.incarnation,
         claims=tuple(Claim(claim.key, claim.epoch) for claim in claims),
         is_idle=is_idle,
+        needs_confirmation=ctx.body.confirms_ends and not is_finished,
+        cancels_wakes=is_finished and any(c.key in ctx.namespace.wakes.by_key for c in claims),
         at_ms=ctx.app.clock.wall_ms(),
     )
     outcome = await ctx.app.leader.shard_reports.end_shards(command, is_early=is_early)

@@ -9,8 +9,9 @@ from msgspec.structs import replace
 from coordinator.api.dispatch.context import AppContext
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
 from coordinator.core.failures.decisions.readiness import backoff_cause, count_regressions
-from coordinator.core.model.formats import CLEAN_STOPS_FORMAT
+from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, WAKES_FORMAT
 from coordinator.core.model.types import ExecutorStatus, NamespaceKind
+from coordinator.core.model.wakes import ASLEEP_MAX
 from coordinator.core.moves.decisions.idle_places import needs_room
 from coordinator.core.ownership.decisions.key_lists import listed_elsewhere
 from coordinator.core.tracking.heartbeat import Heartbeat
@@ -43,6 +44,11 @@ def accepts_clean_stops(app: AppContext) -> bool:
     return app.store.consensus.format_for_all >= CLEAN_STOPS_FORMAT
 
 
+def accepts_ends(app: AppContext) -> bool:
+    """Whether every node can store unconfirmed ends and wakes."""
+    return app.store.consensus.format_for_all >= WAKES_FORMAT
+
+
 def heartbeat_response(
     app: AppContext, heartbeat: Heartbeat, result: HeartbeatResult
 ) -> HeartbeatResponse:
@@ -57,6 +63,8 @@ def heartbeat_response(
         cursor=f"{app.cluster_id}:{state.revision}",
         term=result.term,
         accepts_clean_stops=accepts_clean_stops(app),
+        accepts_ends=accepts_ends(app),
+        wakes_are_full=state.wakes.asleep_count >= ASLEEP_MAX or UNSET,
         on_lease_loss=policy.on_lease_loss,
         not_renewed=result.not_renewed,
         wants_cpu_loads=soft.reports.wants_cpu_loads(name) or UNSET,

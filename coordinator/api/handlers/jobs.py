@@ -1,5 +1,6 @@
 """The handler by which executors write and read the records of scheduled jobs."""
 
+from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from typing import Final
 
@@ -12,6 +13,7 @@ from coordinator.api.handlers.executor_access import check_host_scope
 from coordinator.api.http.problems import ApiError, refused
 from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse, RequestedRun
 from coordinator.core.commands import Applied, RecordJobs, Refused
+from coordinator.core.failures.trackers.unasked import is_first_assignment
 from coordinator.core.model.jobs import repeats_failed_run
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Run, RunRequests
@@ -47,9 +49,22 @@ async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
     ]
     interval_s = max(INTERVAL_MIN_S, len(namespace.executors) / BATCHES_PER_S)
     runs = _exchange_runs(ctx, namespace, tracker.runs)
+    used_ms = dict(_last_uses(namespace, body.read))
     return ctx.respond(
-        JobsResponse(now_ms=now_ms, interval_s=interval_s, records=records, runs=runs)
+        JobsResponse(
+            now_ms=now_ms, interval_s=interval_s, records=records, runs=runs, used_ms=used_ms
+        )
     )
+
+
+def _last_uses(namespace: NamespaceState, keys: Iterable[str]) -> Iterator[tuple[str, int]]:
+    """After an early lookup or another owner, the last use is unknown."""
+    for key in keys:
+        wake, shard = namespace.wakes.by_key.get(key), namespace.shards.get(key)
+        if wake is None or shard is None or not is_first_assignment(shard):
+            continue
+        if wake.used_ms and (wake.at_ms or 0) <= shard.since_ms:
+            yield key, wake.used_ms
 
 
 def _exchange_runs(

@@ -60,6 +60,11 @@ class HeartbeatResponse(Struct, kw_only=True):
     """Acknowledgements may include `only_new`, `idle_timeout_s` and `new_timeout_s`."""
     accepts_clean_stops: bool = False
     """Acknowledgements may include `clean_stops`. False until every node has been upgraded."""
+    accepts_ends: bool = False
+    """Acknowledgements may include `confirms_ends` and `ends`. False until every node has been
+    upgraded."""
+    wakes_are_full: bool | UnsetType = UNSET
+    """True if no more keys can sleep. Do not report an idle shard that needs a wake."""
     needs_room: bool | UnsetType = UNSET
     """True if another shard waits for a place that this executor could free."""
     has_job_runs: bool | UnsetType = UNSET
@@ -151,6 +156,18 @@ class FailedStopRecord(
     """The epoch in the store, if its fence rejected a write."""
 
 
+class EndRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """A shard that was not used after its report as idle, and has stopped."""
+
+    key: ShardKey  #: Shard key.
+    epoch: Epoch  #: The epoch from the assignment.
+    wake_in_s: Annotated[float, Meta(ge=0, le=1e9)] | UnsetType | None = UNSET
+    """In how many seconds the key must run again, or null for never. If it is omitted, an earlier
+    owner's wake stays, unless it was due."""
+    used_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
+    """The shard's last use in Unix milliseconds. The `jobs` route returns it after the wake."""
+
+
 class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """An executor's acknowledgements. Late and repeated entries are harmless."""
 
@@ -170,6 +187,10 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""
     only_new: bool = False
     """Keep the `idle` shards that have had an earlier assignment."""
+    confirms_ends: bool = False
+    """Each `idle` shard runs again unless you list it in `ends`. It needs `accepts_ends`."""
+    ends: list[EndRecord] = []
+    """Confirms the ends of idle shards. This releases nothing, so send it with `released`."""
 
 
 class IdleOfferRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -74,3 +74,5 @@ class JobsResponse(Struct, frozen=True, kw_only=True):
     interval_s: float  #: The least time between requests for which no start or stop waits.
     records: list[JobProgress]  #: The records of the shards in `read`, after the writes.
     runs: list[RequestedRun] = []  #: Requested runs, offered to the owner of their shards.
+    used_ms: dict[str, int] = {}
+    """For the shards in `read` that their wake has just created, the `used_ms` of their end."""

@@ -40,6 +40,14 @@ class ShardRecord(
     """Whether `idle_shard_ttl_s` applies. If omitted, a new or restored shard is declared."""
 
 
+class SavedWake(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):
+    """A key that must run again, if its shard has ended by then."""
+
+    key: ShardKey  #: Shard key.
+    at_ms: UnixMs  #: When it must run, in Unix milliseconds.
+    used_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0  #: Its last use, or 0 if that is unknown.
+
+
 class SavedPause(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A balancer pause in a backup."""
 
@@ -88,6 +96,7 @@ class SavedRecords(
     shards: Annotated[tuple[ShardRecord, ...], _BATCH] = ()  #: Shards.
     drains: Annotated[tuple[SavedAction, ...], _BATCH] = ()  #: Drains.
     cordons: Annotated[tuple[SavedAction, ...], _BATCH] = ()  #: Cordons.
+    wakes: Annotated[tuple[SavedWake, ...], _BATCH] = ()  #: Wakes, before their keys' jobs.
     jobs: Annotated[tuple[JobProgress, ...], _BATCH] = ()  #: Scheduled jobs, after their shards.
 
 

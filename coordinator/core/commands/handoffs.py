@@ -3,7 +3,12 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.events import StopFailure
-from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, DESCRIPTIONS_FORMAT, since_format
+from coordinator.core.model.formats import (
+    CLEAN_STOPS_FORMAT,
+    DESCRIPTIONS_FORMAT,
+    WAKES_FORMAT,
+    since_format,
+)
 from coordinator.core.model.shard import Cause
 from coordinator.core.model.types import Claim, HandoffStart, Placement
 
@@ -78,6 +83,19 @@ class RecordFailedStops:
     at_ms: int
 
 
+@dataclass(frozen=True, slots=True)
+class ConfirmedEnd:
+    """An owner's word that a stopped shard was not used after its report as idle."""
+
+    key: str
+    epoch: int
+    wake_ms: int | None = None
+    """When the key must run again."""
+    used_ms: int = 0
+    keeps_wake: bool = False
+    """The owner knows nothing of wakes, so an earlier owner's stays if it is not due yet."""
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Acknowledge:
     """Report the shards that an executor stopped, warmed up or failed to start."""
@@ -91,6 +109,10 @@ class Acknowledge:
     at_ms: int
     clean_stops: tuple[Claim, ...] = field(default=(), metadata=since_format(CLEAN_STOPS_FORMAT))
     """Runs that have stopped without an error, and never start again. This releases nothing."""
+    ends: tuple[ConfirmedEnd, ...] = field(default=(), metadata=since_format(WAKES_FORMAT))
+    """This releases nothing either."""
+    never_started: tuple[str, ...] = field(default=(), metadata=since_format(WAKES_FORMAT))
+    """The keys in `failed` that have not started under any epoch."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.actions import PARK_OPTIONS_FORMAT
-from coordinator.core.model.formats import PLACED_FORMAT, since_format
+from coordinator.core.model.formats import PLACED_FORMAT, WAKES_FORMAT, since_format
 from coordinator.core.model.types import Claim, Placement
 
 
@@ -19,6 +19,8 @@ class DeclareShards:
     """The first owners of the shards that this command creates. Invalid ones are skipped."""
     at_ms: int = field(default=0, metadata=since_format(PLACED_FORMAT))
     """The time of these placements."""
+    only_asleep: bool = field(default=False, metadata=since_format(WAKES_FORMAT))
+    """Skip the keys without a wake, which an operator has deleted since this was planned."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -32,6 +34,10 @@ class EndShards:
     is_idle: bool
     """Whether the shards are unused. Otherwise the owner has finished them."""
     at_ms: int
+    needs_confirmation: bool = field(default=False, metadata=since_format(WAKES_FORMAT))
+    """The shards run again unless the owner confirms their ends. See `rules.wakes`."""
+    cancels_wakes: bool = field(default=False, metadata=since_format(WAKES_FORMAT))
+    """The shards' work is done. `is_idle` is also false under an executor's own timeout."""
 
     @property
     def cause(self) -> str:

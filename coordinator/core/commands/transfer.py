@@ -3,10 +3,11 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.actions import PARK_OPTIONS_FORMAT, Cordon, Drain
-from coordinator.core.model.formats import STANDBY_FORMAT, since_format
+from coordinator.core.model.formats import STANDBY_FORMAT, WAKES_FORMAT, since_format
 from coordinator.core.model.jobs import JOBS_FORMAT, JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.types import NamespaceKind, Pause
+from coordinator.core.model.wakes import Wake
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -70,6 +71,8 @@ class RestoreRecords:
     """Pairs of shard key and record. The shards are in this part or an earlier one."""
     saved_at_ms: int = field(default=0, metadata=since_format(STANDBY_FORMAT))
     """When the backup was saved. In a standby, its jobs' records replace those from before then."""
+    wakes: tuple[tuple[str, Wake], ...] = field(default=(), metadata=since_format(WAKES_FORMAT))
+    """By key. The records of a sleeping key's jobs follow in `jobs`."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -27,6 +27,8 @@ DESCRIPTIONS_FORMAT: Final = 9
 """Tells operators why a move was aborted, that a process has exited, and where moving load was."""
 PLACED_FORMAT: Final = 9
 """Lets a lookup create and assign a shard in one entry."""
+WAKES_FORMAT: Final = 10
+"""Records unconfirmed ends, wakes, and which failing shards have never started."""
 
 
 def since_format(number: int) -> dict[str, int]:

@@ -36,7 +36,7 @@ from coordinator.core.model.shard import (
     StrikeKind,
 )
 from coordinator.core.model.types import Claim, CloseCause
-from coordinator.core.rules import clean_stops
+from coordinator.core.rules import clean_stops, wakes
 from coordinator.core.rules.failed_stops import emit_failed_stop
 from coordinator.core.rules.poison import add_strike
 from coordinator.core.state.transaction import Transaction
@@ -223,7 +223,7 @@ def finish_overdue(txn: Transaction, command: FinishOverdue) -> Outcome:
 
 def complete(txn: Transaction, shard: Shard, at_ms: int) -> None:
     """Grant a shard to its handoff target, or free it. Its owner must be unable to act."""
-    cause = shard.next_cause or Cause.OPERATOR
+    cause = shard.next_cause or (Cause.PLACED if shard.is_ending else Cause.OPERATOR)
     if shard.fate is None and shard.target is not None and txn.admit(shard, shard.target):
         txn.grant(shard, shard.target, cause, at_ms)
     else:
@@ -252,6 +252,7 @@ def acknowledge(txn: Transaction, command: Acknowledge) -> Outcome:
         # A waiting successor cannot acknowledge for its predecessor.
         return Applied()
     clean_stops.confirm(txn, command.executor, command.clean_stops)
+    wakes.confirm_ends(txn, command.executor, command.ends)
     count = 0
     for claim in command.released:
         shard = _in_handoff(txn, claim)
@@ -267,9 +268,10 @@ def acknowledge(txn: Transaction, command: Acknowledge) -> Outcome:
         if shard.state is ShardState.PREPARING:
             _handle_prepared(txn, shard, command)
             count += 1
-    for claim in command.failed:
-        count += _handle_failed(txn, claim, command)
-    return Applied(count=count)
+    failed = [claim for claim in command.failed if _handle_failed(txn, claim, command)]
+    never_started = set(command.never_started)
+    txn.never_started |= {claim.key: claim.epoch for claim in failed if claim.key in never_started}
+    return Applied(count=count + len(failed))
 
 
 def _handle_prepared(txn: Transaction, shard: Shard, command: Acknowledge) -> None:
@@ -280,11 +282,11 @@ def _handle_prepared(txn: Transaction, shard: Shard, command: Acknowledge) -> No
         return_to_owner(txn, shard, command.at_ms, why="the target takes no shards any more")
 
 
-def _handle_failed(txn: Transaction, claim: Claim, command: Acknowledge) -> int:
-    """Handle a failed start or warm-up. Return 1 if the report took effect, otherwise 0."""
+def _handle_failed(txn: Transaction, claim: Claim, command: Acknowledge) -> bool:
+    """Handle a failed start or warm-up. Return whether the report took effect."""
     shard = txn.shard(claim.key)
     if shard is None or shard.epoch != claim.epoch:
-        return 0
+        return False
     is_target = shard.state is ShardState.PREPARING and shard.target == command.executor
     if is_target or shard.executor == command.executor:
         txn.emit(
@@ -302,11 +304,10 @@ def _handle_failed(txn: Transaction, claim: Claim, command: Acknowledge) -> int:
                 kind=StrikeKind.FAILED_START, executor=command.executor, at_ms=command.at_ms
             )
             txn.free(add_strike(shard, strike), Cause.FAILED)
-        return 1
+        return True
     if is_target:
         return_to_owner(txn, shard, command.at_ms, why="the target could not warm up")
-        return 1
-    return 0
+    return is_target
 
 
 def _in_handoff(txn: Transaction, claim: Claim) -> Shard | None:

@@ -3,6 +3,8 @@
 from collections.abc import Iterable
 from math import inf
 
+from msgspec.structs import replace
+
 from coordinator.core.commands import Applied, Outcome, RecordJobs
 from coordinator.core.model.jobs import (
     JOBS_MAX,
@@ -45,9 +47,14 @@ def restore(txn: Transaction, saved: Iterable[tuple[str, JobRecord]], saved_at_m
             if own.job != old.job or own.attempted_ms > outdated_ms
         )
         records = latest_records([old, *kept])
-        if txn.shard(key) is not None and len(records) <= 2 * JOBS_MAX:
+        if len(records) > 2 * JOBS_MAX:
+            continue
+        if txn.shard(key) is not None:
             txn.jobs[key] = records
+        elif (wake := txn.wake(key)) is not None:
+            txn.wakes[key] = replace(wake, jobs=records)
 
 
 def _records(txn: Transaction, key: str) -> JobRecords:
-    return txn.jobs.get(key, txn.base.jobs.get(key, ()))
+    records = txn.jobs.get(key, txn.base.jobs.get(key))
+    return records or (wake.jobs if (wake := txn.wake(key)) else ())

@@ -23,7 +23,7 @@ def park(txn: Transaction, command: ParkShard) -> Outcome:
     Of an operator's existing park, only the expiry can change.
     """
     key = command.key
-    is_created = command.creates and txn.shard(key) is None
+    is_created = txn.shard(key) is None and (command.creates or txn.wake(key) is not None)
     if is_created:
         lookup = DeclareShards(namespace=command.namespace, keys=(key,), are_temporary=True)
         if isinstance(refusal := shards.declare(txn, lookup), Refused):

@@ -9,6 +9,7 @@ from coordinator.core.commands.outcomes import incarnation_closed
 from coordinator.core.model.events import EventKind
 from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.model.types import CloseCause, NamespaceKind
+from coordinator.core.rules import wakes
 from coordinator.core.rules.handoffs import release_for
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.transaction import Transaction
@@ -30,7 +31,12 @@ def end_shards(txn: Transaction, command: EndShards) -> Outcome:
             continue
         if shard.fate is None and not is_kept(txn.base, shard.key, is_idle=command.is_idle):
             release_for(txn, shard, Fate.RETIRED, cause=None)
+            wakes.begin_end(txn, shard.key, command)
             ended.append(shard)
+        elif shard.fate is not Fate.RETIRED:
+            continue
+        if command.cancels_wakes:
+            wakes.cancel(txn, shard.key)
     if ended:
         txn.emit(
             EventKind.SHARDS_ENDED,

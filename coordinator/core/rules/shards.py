@@ -17,6 +17,7 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.rules import wakes
 from coordinator.core.rules.handoffs import assign, release_for
 from coordinator.core.state.transaction import Transaction
 
@@ -56,6 +57,8 @@ def declare_within(txn: Transaction, command: DeclareShards, limit: int) -> Outc
     """Create the missing shards, unless the namespace would have more than `limit`."""
     info = txn.base.info
     new_keys = [key for key in dict.fromkeys(command.keys) if txn.shard(key) is None]
+    if command.only_asleep:
+        new_keys = [key for key in new_keys if txn.wake(key) is not None]
     if not new_keys:
         return Applied()
     if info.kind is NamespaceKind.FIXED:
@@ -74,12 +77,16 @@ def declare_within(txn: Transaction, command: DeclareShards, limit: int) -> Outc
 
 
 def retire(txn: Transaction, command: RetireShard) -> Outcome:
-    """Delete a shard of an open namespace once its owner has stopped it."""
+    """Delete a shard of an open namespace once its owner has stopped it, and cancel its wake."""
     if txn.base.info.kind is NamespaceKind.FIXED:
         return Refused(Reason.CONFLICT, "shards of a fixed namespace cannot be retired; park them")
     shard = txn.shard(command.key)
-    if shard is None:
+    if shard is None and txn.wake(command.key) is None:
         return not_found(command.key)
+    wakes.cancel(txn, command.key)
+    if shard is None:
+        txn.emit(EventKind.SHARD_RETIRED, command.at_ms, shard=Shard(command.key), by=command.by)
+        return Applied(resource=command.key)
     if shard.fate is not Fate.RETIRED:
         txn.emit(
             EventKind.SHARD_RETIRED,

@@ -26,7 +26,7 @@ from coordinator.core.model.events import EventKind
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.shard import Cause, Fate, Shard, ShardState
 from coordinator.core.model.types import ClaimWindow, NamespaceKind
-from coordinator.core.rules import admin, jobs, parks, shards, standby
+from coordinator.core.rules import admin, jobs, parks, shards, standby, wakes
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict
 from coordinator.core.state.transaction import Transaction
 
@@ -93,6 +93,8 @@ def restore_records(txn: Transaction, command: RestoreRecords) -> Outcome:
     for row in command.shards if txn.base.info.standby_epoch else ():
         standby.forget_failures(txn, row.key)
     outcome = _merge_shards(txn, command.shards, command.by, SHARDS_MAX)
+    if txn.base.info.kind is NamespaceKind.OPEN:
+        wakes.restore(txn, command.wakes)
     jobs.restore(txn, command.jobs, command.saved_at_ms)
     return outcome
 

@@ -14,6 +14,7 @@ from coordinator.core.model.drained import DrainedShard, FailureMark
 from coordinator.core.model.events import Event
 from coordinator.core.model.shard import Fate, ParkCause, Shard, ShardChange
 from coordinator.core.model.types import CloseCause, Executor, Namespace, Reservation
+from coordinator.core.model.wakes import Wake
 
 RING_NAMES_MAX: Final = 65_536
 """Changed shard and executor names kept per namespace: about 5 MB, or a few busy minutes. A reader
@@ -37,6 +38,8 @@ class ChangeSet:
     clean_stops: dict[str, int | None] = field(default_factory=dict)
     clears_clean_stops: bool = False
     park_ends: dict[str, int | None] = field(default_factory=dict)
+    wakes: dict[str, Wake | None] = field(default_factory=dict)
+    never_started: dict[str, int | None] = field(default_factory=dict)
     drained: dict[str, DrainedShard] = field(default_factory=dict)
     failure_marks: dict[str, FailureMark | None] = field(default_factory=dict)
     info: Namespace | None = None
@@ -57,6 +60,7 @@ class ChangeSet:
             or self.clean_stops
             or self.clears_clean_stops
             or self.park_ends
+            or self.wakes
             or self.drained
             or self.failure_marks
             or self.info is not None

@@ -27,6 +27,7 @@ from coordinator.core.model.types import (
     Reservation,
     TargetKind,
 )
+from coordinator.core.model.wakes import Wake
 from coordinator.core.state.assignments import (
     Assignment,
     AssignmentLog,
@@ -40,6 +41,7 @@ from coordinator.core.state.indexes import KeyOrder, index_add, index_remove
 from coordinator.core.state.memory import ShardMemory
 from coordinator.core.state.strike_index import StrikeIndex
 from coordinator.core.state.table import ShardObserver, ShardsView, Table, merge
+from coordinator.core.state.wakes import Wakes
 
 CLOSED_MAX: Final = 4096
 """Closed incarnations to remember: four restarts of 1,000 executors. Older ones are reported as
@@ -76,6 +78,9 @@ class NamespaceImage:
     failure_marks: Mapping[str, FailureMark] = field(default_factory=dict)
     clean_stops: Mapping[str, int] = field(default_factory=dict)
     park_ends: Mapping[str, int] = field(default_factory=dict)
+    never_started: Mapping[str, int] = field(default_factory=dict)
+    wakes: Iterable[tuple[str, Wake]] = ()
+    doubted_revision: int = 0
 
 
 class NamespaceState:
@@ -111,6 +116,7 @@ class NamespaceState:
         "key_order",
         "memory",
         "misplaced",
+        "never_started",
         "park_ends",
         "pinned",
         "placeable",
@@ -123,6 +129,7 @@ class NamespaceState:
         "strikes",
         "temporary",
         "tenures",
+        "wakes",
     )
 
     def __init__(self, info: Namespace, revision: int) -> None:  # noqa: PLR0915 - one per table
@@ -161,6 +168,9 @@ class NamespaceState:
         self.temporary: dict[str, None] = {}
         """Keys of the shards that can time out, because a lookup and no operator created them."""
         self.clean_stops = CleanStops()
+        self.never_started = CleanStops()
+        """The shards whose every assignment has failed to start. Any other end drops the record."""
+        self.wakes = Wakes()
         self.strikes = StrikeIndex()
         self.ring = ChangeRing(revision)
         self.assignment_log = AssignmentLog()
@@ -364,6 +374,8 @@ class NamespaceState:
             self.failure_marks,
             self.clean_stops.epochs,
             self.park_ends,
+            self.never_started.epochs,
+            *self.wakes.by_key.parts,
             *flat,
             *strikes,
             *per_executor,
@@ -389,10 +401,11 @@ class NamespaceState:
         self._commit_closed(changes)
         self.drained.update(changes.drained)
         self._commit_marks(changes.failure_marks)
+        if changes.wakes or self.wakes.by_key:
+            stops = self.clean_stops.epochs
+            self.wakes.follow_shards(changes, revision, self.shards, self.jobs, stops)
         rows = self._commit_shards(changes)
-        self.clean_stops.commit(changes.clean_stops, rows)
-        if changes.clears_clean_stops or self.info.window is not None:
-            self.clean_stops.epochs.clear()  # a claim window means that entries may be lost
+        self._commit_past_runs(changes, rows, revision)
         self._commit_park_ends(changes.park_ends, rows)
         affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
@@ -415,6 +428,14 @@ class NamespaceState:
         if changes.events:
             self.events.add(revision, changes.events)
         self.revision = revision
+
+    def _commit_past_runs(self, changes: ChangeSet, rows: list[ShardChange], revision: int) -> None:
+        self.clean_stops.commit(changes.clean_stops, rows)
+        self.never_started.commit(changes.never_started, rows)
+        if changes.clears_clean_stops or self.info.window is not None:
+            self.clean_stops.epochs.clear()  # a claim window means that entries may be lost
+            self.never_started.epochs.clear()
+            self.wakes.doubt_clean_stops(revision)
 
     def _commit_park_ends(self, changed: Mapping[str, int | None], rows: list[ShardChange]) -> None:
         merge(self.park_ends, changed)
@@ -591,15 +612,15 @@ class NamespaceState:
 
     def image(self) -> NamespaceImage:
         """Copy the current state."""
-        return self._image(tuple(self.shards.values()))
+        return self._image(tuple(self.shards.values()), tuple(self.wakes.view()))
 
     def view(self) -> NamespaceImage:
         """Return an image whose shards are read lazily, so creating it is cheap at any size."""
         shards = ShardsView(self.shards)
         self.add_observer(shards)
-        return self._image(shards)
+        return self._image(shards, self.wakes.view())
 
-    def _image(self, shards: Iterable[Shard]) -> NamespaceImage:
+    def _image(self, shards: Iterable[Shard], wakes: Iterable[tuple[str, Wake]]) -> NamespaceImage:
         return NamespaceImage(
             info=self.info,
             revision=self.revision,
@@ -619,6 +640,9 @@ class NamespaceState:
             failure_marks=self.failure_marks.copy(),
             clean_stops=self.clean_stops.epochs.copy(),
             park_ends=self.park_ends.copy(),
+            never_started=self.never_started.epochs.copy(),
+            wakes=wakes,
+            doubted_revision=self.wakes.doubted_revision,
             tenures=self.tenures.kept(),
             forgotten_ms=self.tenures.forgotten_ms,
         )
@@ -645,6 +669,9 @@ class NamespaceState:
         state.drained.update(image.drained)
         state.failure_marks.update(image.failure_marks)
         state.park_ends.update(image.park_ends)
+        state.never_started.epochs.update(image.never_started)
+        state.load_wakes(image.wakes)
+        state.wakes.doubted_revision = image.doubted_revision
         state.load_clean_stops(image.clean_stops.items())
         return state
 
@@ -687,6 +714,10 @@ class NamespaceState:
         """Add the confirmed stops of loaded shards. Use only before the namespace has readers."""
         shards = self.shards
         self.clean_stops.epochs.update((shards[k].key, epoch) for k, epoch in epochs if k in shards)
+
+    def load_wakes(self, wakes: Iterable[tuple[str, Wake]]) -> None:
+        """Add wakes, after the shards. Use only before the namespace has readers."""
+        self.wakes.commit(dict(wakes), (), self.shards)
 
     def load_memory(self, sizes: Iterable[tuple[str, int]]) -> None:
         """Set the memory of shards that are already loaded."""

@@ -18,6 +18,7 @@ from coordinator.core.model.shard import (
     reserved_marks,
 )
 from coordinator.core.model.types import Executor
+from coordinator.core.model.wakes import Wake
 from coordinator.core.state.changes import ChangeSet
 from coordinator.core.state.claims import effective_epoch
 from coordinator.core.state.namespace import NamespaceState
@@ -53,6 +54,10 @@ class Transaction(ChangeSet):
             return self.executors[executor]
         return self.base.executors.get(executor)
 
+    def wake(self, key: str) -> Wake | None:
+        """Return a key's wake, including uncommitted changes."""
+        return self.wakes[key] if key in self.wakes else self.base.wakes.by_key.get(key)
+
     def put(self, shard: Shard) -> None:
         """Write one shard."""
         self.shards[shard.key] = shard
@@ -83,10 +88,15 @@ class Transaction(ChangeSet):
         self.next_epoch = epoch + 1
 
     def free(self, shard: Shard, cause: Cause) -> None:
-        """Remove a stopped shard's owner. The shard becomes unassigned, parked or deleted."""
+        """Remove a stopped shard's owner. The shard becomes unassigned, parked or deleted.
+
+        It is not deleted if its owner had to confirm the end and has not, since it may have work.
+        """
         if shard.fate is Fate.RETIRED:
-            self.shards[shard.key] = None
-            return
+            if (wake := self.wake(shard.key)) is None or wake.is_final:
+                self.shards[shard.key] = None
+                return
+            shard = shard.replace(fate=None)
         self.shards[shard.key] = Shard(
             key=shard.key,
             state=ShardState.PARKED if shard.fate is Fate.PARKED else ShardState.VACANT,

@@ -62,6 +62,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "accepts_memory": True,
         "accepts_unused": True,
         "accepts_clean_stops": True,
+        "accepts_ends": True,
         "accepts_notice": True,
         "accepts_extensions": True,
         "accepts_jobs": True,

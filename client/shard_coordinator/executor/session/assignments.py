@@ -1,7 +1,9 @@
 """Background tasks that poll for assignments and send acknowledgements."""
 
 import asyncio
+import contextlib
 import logging
+import math
 import random
 from collections.abc import Callable, Iterable
 from dataclasses import replace
@@ -13,6 +15,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.events import (
     Acknowledge,
     AssignmentSet,
+    ConfirmedEnd,
     Delta,
     Outcome,
     SetArrived,
@@ -33,6 +36,7 @@ from shard_coordinator.wire.protocol import (
     Acks,
     AssignmentsAnswer,
     Cursor,
+    EndRef,
     EpochRef,
     FailedStart,
     FailedStop,
@@ -237,6 +241,9 @@ def _newly_owned(response: AssignmentsAnswer, base: AssignmentSet | None) -> Ite
             yield entry.key
 
 
+type _Report = Acknowledge | FailedStop | ConfirmedEnd
+
+
 class AckSender:
     """Sends acknowledgements and failed stops in batches, and retries after transient errors."""
 
@@ -246,17 +253,17 @@ class AckSender:
         connection: Connection,
         *,
         incarnation: Callable[[], str],
-        idle_timeout_s: Callable[[str, int], float | None],
-        new_timeout_s: Callable[[], float],
+        timeouts_s: Callable[[str, int], tuple[float, float]],
         may_confirm: Callable[[], bool],
+        clock: Callable[[], float],
         rng: random.Random,
         on_closed: Callable[[], object],
     ) -> None:
         self._profile: Final = profile
         self._connection: Final = connection
         self._incarnation: Final = incarnation
-        self._idle_timeout_s: Final = idle_timeout_s  # by key and epoch; None if the shard is kept
-        self._new_timeout_s: Final = new_timeout_s  # see `Participant.new_timeout_s`
+        self._timeouts_s: Final = timeouts_s  # of a failed start, by key and epoch
+        self._clock: Final = clock
         self._rng: Final = rng
         self._on_closed: Final = on_closed
         # Holds the latest epoch per shard and outcome, so the assigned shards bound its size. A
@@ -265,14 +272,17 @@ class AckSender:
         self._may_confirm: Final = may_confirm
         # Kept apart, so that each goes with its release, and does not take another's place.
         self._clean_stops: Final[dict[str, Acknowledge]] = {}
+        self._ends: Final[dict[str, ConfirmedEnd]] = {}
         self._rejected_at: float | None = None  # when a proxy first rejected the current batch
         self._failures = 0  # of the requests since the last successful one
         self._has_pending: Final = asyncio.Event()
         self._has_reported: Final = asyncio.Event()
 
-    def add(self, ack: Acknowledge | FailedStop) -> None:
-        """Queue an acknowledgement or a failed stop."""
-        if isinstance(ack, Acknowledge) and ack.outcome is Outcome.STOPPED_CLEANLY:
+    def add(self, ack: _Report) -> None:
+        """Queue an acknowledgement, a failed stop or the confirmation of an end."""
+        if isinstance(ack, ConfirmedEnd):
+            self._ends[ack.key] = ack
+        elif isinstance(ack, Acknowledge) and ack.outcome is Outcome.STOPPED_CLEANLY:
             self._clean_stops[ack.key] = ack
         else:
             self._pending[_slot(ack)] = ack
@@ -281,6 +291,7 @@ class AckSender:
     def clear(self) -> None:
         """Discard the acknowledgements of a closed incarnation. Its failed stops are still sent."""
         self._clean_stops.clear()
+        self._ends.clear()
         self._drop([ack for ack in self._pending.values() if isinstance(ack, Acknowledge)])
 
     async def flush_failed_stops(self) -> None:
@@ -289,9 +300,11 @@ class AckSender:
             self._has_reported.clear()
             await self._has_reported.wait()
 
-    async def flush_clean_stops(self) -> None:
-        """Wait until the clean stops have been confirmed, unless a request fails."""
-        while self._clean_stops and not self._failures:
+    async def flush_confirmations(self) -> None:
+        """Wait until all that must precede the releases has been sent, unless a request fails."""
+        while not self._failures and (
+            self._clean_stops or self._ends or any(o is Outcome.FINISHED for o, _ in self._pending)
+        ):
             self._has_reported.clear()
             await self._has_reported.wait()
 
@@ -324,13 +337,16 @@ class AckSender:
                 self._failures = 0
                 self._drop(batch)
 
-    def _next_batch(self) -> list[Acknowledge | FailedStop]:
-        batch = [*islice(self._pending.values(), ACKS_MAX)]
-        if not self._may_confirm():
-            self._clean_stops.clear()
-        keys = [ack.key for ack in batch if ack.key in self._clean_stops]
-        keys += islice(self._clean_stops, ACKS_MAX - len(batch))
-        return batch + [self._clean_stops[key] for key in dict.fromkeys(keys)]
+    def _next_batch(self) -> list[_Report]:
+        steps = [*islice(self._pending.values(), ACKS_MAX)]
+        batch: list[_Report] = [*steps]
+        for confirmations in (self._clean_stops, self._ends):
+            if not self._may_confirm():
+                confirmations.clear()
+            keys = [ack.key for ack in steps if ack.key in confirmations]
+            keys += islice(confirmations, ACKS_MAX - len(steps))
+            batch += (confirmations[key] for key in dict.fromkeys(keys))
+        return batch
 
     def _should_retry(self, error: errors.ShardCoordinatorError) -> bool:
         """A proxy may reject one batch for its size or text, which must not hold up later ones.
@@ -343,13 +359,19 @@ class AckSender:
             self._rejected_at = self._connection.answered_at
         return self._connection.reached_at <= self._rejected_at
 
-    async def _send(self, batch: list[Acknowledge | FailedStop]) -> None:
+    async def _send(self, batch: list[_Report]) -> None:
         steps = [ack for ack in batch if isinstance(ack, Acknowledge)]
         failed_stops = [ack for ack in batch if isinstance(ack, FailedStop)]
 
         def refs(outcome: Outcome) -> list[EpochRef]:
             return [EpochRef(ack.key, ack.epoch) for ack in steps if ack.outcome is outcome]
 
+        if finished := refs(Outcome.FINISHED):
+            # A leader applies a request's releases first, which would move these shards.
+            with contextlib.suppress(errors.Recovering, errors.Invalid):  # releases must not wait
+                await self._request(Acks(self._incarnation(), finished=finished))
+            if len(finished) == len(batch):
+                return
         acks = Acks(
             incarnation=self._incarnation(),
             released=refs(Outcome.RELEASED),
@@ -357,18 +379,30 @@ class AckSender:
             failed=[self._failed_start(ack) for ack in steps if ack.outcome is Outcome.FAILED],
             failed_stops=failed_stops,
             clean_stops=refs(Outcome.STOPPED_CLEANLY),
+            ends=[self._end(ack) for ack in batch if isinstance(ack, ConfirmedEnd)],
         )
+        await self._request(acks)
+
+    async def _request(self, acks: Acks) -> None:
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         await self._connection.once(call, timeout_s=_ACK_TIMEOUT_S)
 
     def _failed_start(self, ack: Acknowledge) -> FailedStart:
-        idle_s = self._idle_timeout_s(ack.key, ack.epoch)
-        timeouts_s = () if idle_s is None else (idle_s, self._new_timeout_s())
+        timeouts_s = self._timeouts_s(ack.key, ack.epoch)
         return FailedStart(ack.key, ack.epoch, ack.error, ack.fence_epoch, *timeouts_s)
 
-    def _drop(self, batch: list[Acknowledge | FailedStop]) -> None:
+    def _end(self, end: ConfirmedEnd) -> EndRef:
+        if end.wake_at is None:
+            return EndRef(end.key, end.epoch)
+        in_s = None if end.wake_at == math.inf else max(0.0, end.wake_at - self._clock())
+        return EndRef(end.key, end.epoch, in_s, end.used_ms)
+
+    def _drop(self, batch: list[_Report]) -> None:
         for ack in batch:
-            if self._pending.get(_slot(ack)) == ack:
+            if isinstance(ack, ConfirmedEnd):
+                if self._ends.get(ack.key) is ack:
+                    del self._ends[ack.key]
+            elif self._pending.get(_slot(ack)) == ack:
                 del self._pending[_slot(ack)]
             elif self._clean_stops.get(ack.key) == ack:
                 del self._clean_stops[ack.key]

@@ -135,7 +135,7 @@ class RetirementReporter:
                 )
                 or shard.activity.timeout_idle_s >= ttl_s
             )
-            and not _must_stay(shard)
+            and not self._must_stay(shard)
         ]
         return sorted(uses, key=itemgetter(1))
 
@@ -143,7 +143,17 @@ class RetirementReporter:
         """Whether the shard is idle and open, and neither a list nor the coordinator keeps it."""
         activity = shard.activity
         is_idle = activity.idle_s >= self.min_idle_s and shard.may_act()
-        return is_idle and not (shard in self._refused or activity.is_closed or _must_stay(shard))
+        is_open = not (shard in self._refused or activity.is_closed)
+        return is_idle and is_open and not self._must_stay(shard)
+
+    def _must_stay(self, shard: Shard) -> bool:
+        """Whether the shard is needed, although it has not been used.
+
+        The delay before a task's restart can exceed the idle timeout. If the shard ended then, the
+        work that has failed would stay in its stored state until some caller asks for the key.
+        """
+        is_needed = shard.activity.is_kept() or shard.activity.awaits_retry
+        return is_needed or not self._runner.ends.wakes.may_end(shard)
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
         """End up to `count` of these idle shards, in order. Return whether some were refused."""
@@ -171,6 +181,8 @@ class RetirementReporter:
         """
         if only_new and (restarted := [s for s in shards if self._runner.may_be_restart(s.epoch)]):
             return restarted
+        if staying := [shard for shard in shards if self._must_stay(shard)]:
+            return staying
         batch = dict.fromkeys(self.next_batch(shards), idle_s)
         return await self._end_idle(batch, only_new=only_new) or []
 
@@ -203,6 +215,8 @@ class RetirementReporter:
             if answer is not None and shard.key in answer.kept:
                 del self._finished[shard]
                 self._resume(shard, is_pinned=shard.key in answer.pinned)
+            elif answer is not None:
+                self._runner.confirm_finish(shard)
 
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""
@@ -283,14 +297,18 @@ class RetirementReporter:
             shard
             for shard, least_s in idle_s.items()
             if shard.may_act()
+            and not self._must_stay(shard)
             and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S, is_early=is_early)
         ]
+        if self._runner.ends.wakes.are_accepted:
+            self._runner.ends.note_report(batch)
         answer = await self._send(batch, is_idle=True, is_early=is_early, only_new=only_new)
         kept = None if answer is None else answer.kept
         for shard in batch:
             if kept is None:
                 shard.activity.reopen()
             elif shard.key in kept:
+                self._runner.ends.note_kept(shard)
                 shard.activity.touch()  # report it again after another TTL
                 shard.activity.reopen()
         if kept is None:
@@ -335,7 +353,10 @@ class RetirementReporter:
         """Report shards. Return those that stay, or None if a retry may succeed."""
         incarnation = self._incarnation()
         if is_idle:
-            acks = Acks(incarnation, idle=refs, is_early=is_early, only_new=only_new)
+            confirms = self._runner.ends.wakes.are_accepted
+            acks = Acks(
+                incarnation, idle=refs, is_early=is_early, only_new=only_new, confirms_ends=confirms
+            )
         else:
             acks = Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
@@ -349,15 +370,6 @@ class RetirementReporter:
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None
-
-
-def _must_stay(shard: Shard) -> bool:
-    """Whether the shard is needed, although it has not been used.
-
-    The delay before a task's restart can exceed the idle timeout. If the shard ended then, the work
-    that has failed would stay in its stored state until some caller asks for the key again.
-    """
-    return shard.activity.is_kept() or shard.activity.awaits_retry
 
 
 def _is_held_value(use: object) -> bool:

@@ -184,6 +184,7 @@ class Outcome(enum.Enum):
     RELEASED = "released"
     PREPARED = "prepared"
     FAILED = "failed"
+    FINISHED = "finished"  # it precedes the release, in a request of its own
     STOPPED_CLEANLY = "clean_stops"  # it precedes the release, if there is one
 
 
@@ -196,6 +197,17 @@ class Acknowledge:
     epoch: int
     error: str = ""
     fence_epoch: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class ConfirmedEnd:
+    """Tell the coordinator that an idle shard's end is final. It precedes the release."""
+
+    key: str
+    epoch: int
+    wake_at: float | None
+    """On the lease clock, and infinite for never. None if the program has no wakes."""
+    used_ms: int = 0
 
 
 Action = Prepare | Start | Adopt | Revoke | Stop | Resume | Acknowledge

@@ -1,7 +1,8 @@
 """Retires the shards that keep failing to start, once nobody asks for them.
 
-A mistyped key would otherwise be retried for ever, and its hold would page. Such a shard does not
-run, so it has no state to lose, and the next lookup creates it again.
+A mistyped key would otherwise be retried for ever, and its hold would page. The next lookup
+creates it again. A shard that has ever started may have work that only its next start can find, so
+the executor says whether such a shard may go too.
 """
 
 from itertools import islice
@@ -42,8 +43,8 @@ def plan_unasked(
 
 
 def _is_outdated(namespace: NamespaceState, soft: SoftState, key: str, known: FailingKey) -> bool:
-    """Whether the shard is gone, was declared, or has started since its failure."""
-    if key not in namespace.temporary:
+    """Whether the shard is gone, was declared, has a wake, or has started since its failure."""
+    if key not in namespace.temporary or key in namespace.wakes.by_key:
         return True
     has_next_run = namespace.shards[key].epoch > known.failed_epoch
     return has_next_run and soft.failures.standing(key) is Standing.WORKS

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from coordinator.core.model.shard import Cause, Shard
+from coordinator.core.state.namespace import NamespaceState
 
 
 @dataclass(slots=True)
@@ -29,10 +30,18 @@ class FailingKeys(dict[str, FailingKey]):
     next_review_at = 0.0
 
     def record_failure(
-        self, shard: Shard, now: float, *, idle_timeout_s: float, new_timeout_s: float
+        self,
+        namespace: NamespaceState,
+        shard: Shard,
+        now: float,
+        *,
+        idle_timeout_s: float,
+        new_timeout_s: float,
     ) -> None:
         """Record a failed start of the shard's current assignment. A timeout of 0 is none."""
-        known = self.pop(shard.key, None) or FailingKey(now, is_first_assignment(shard))
+        known = self.pop(shard.key, None) or FailingKey(now, has_never_started(namespace, shard))
+        if shard.key in namespace.clean_stops.epochs:  # it ran between two heartbeats
+            known.is_new = False
         timeouts = [idle_timeout_s, new_timeout_s if known.is_new else 0.0]
         if any(timeouts):
             known.timeout_s = min(filter(None, timeouts))
@@ -43,6 +52,11 @@ class FailingKeys(dict[str, FailingKey]):
         """Record that a caller has asked for these keys."""
         for known in filter(None, map(self.get, keys)):
             known.asked_at = now
+
+
+def has_never_started(namespace: NamespaceState, shard: Shard) -> bool:
+    """Whether the replicated state shows that no earlier assignment of the shard has started."""
+    return is_first_assignment(shard) or shard.key in namespace.never_started.epochs
 
 
 def is_first_assignment(shard: Shard) -> bool:

@@ -18,7 +18,8 @@ from tests.client.admin.transfer.clusters import NAMESPACE, replace_with_empty_c
 
 RESTORED = {
     "ClusterImage": "namespaces",
-    "NamespaceImage": "info shards drains cordons temporary jobs park_ends",
+    "NamespaceImage": "info shards drains cordons temporary jobs park_ends wakes",
+    "Wake": "at_ms used_ms jobs",
     "Namespace": "name kind shard_count policy pause",
     "Pause": "reason by since_ms until_ms",
     "Shard": "key marks",
@@ -41,7 +42,9 @@ LEFT_OUT = {
         " lease_bound_s import_wait_until_ms",
     },
     "describes executors, which join and report again": {
-        "NamespaceImage": "executors closed reservations memory clean_stops",
+        "NamespaceImage": "executors closed reservations memory clean_stops never_started"
+        " doubted_revision",
+        "Wake": "is_final clean_revision",
         "Namespace": "newest_version mass_failure backoff_marks unsaved",
         "Shard": "state epoch cause previous since_ms claimed_epoch",
         "Marks": "target is_warm overdue next_cause strikes",

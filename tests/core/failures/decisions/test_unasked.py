@@ -34,7 +34,9 @@ def run(world, seconds, *, idle_s=0.0, new_s=0.0, is_asked=False):
         for name, executor in world.executors.items():
             for key in executor.fails_to_start & world.namespace.owned(name).keys():
                 shard = world.namespace.shards[key]
-                failing.record_failure(shard, world.now, idle_timeout_s=idle_s, new_timeout_s=new_s)
+                failing.record_failure(
+                    world.namespace, shard, world.now, idle_timeout_s=idle_s, new_timeout_s=new_s
+                )
         failing.record_lookups([KEY] if is_asked else [], world.now)
         world.tick()
     return KEY in world.namespace.shards
@@ -104,7 +106,8 @@ def test_many_end_in_consecutive_steps(monkeypatch):
 
 
 def test_a_failure_without_timeouts_withdraws_them():
-    failing, shard = FailingKeys(), world_with_key().namespace.shards[KEY]
-    failing.record_failure(shard, 0.0, idle_timeout_s=5, new_timeout_s=0)
-    failing.record_failure(shard, 1.0, idle_timeout_s=0, new_timeout_s=0)
+    failing, namespace = FailingKeys(), world_with_key().namespace
+    shard = namespace.shards[KEY]
+    failing.record_failure(namespace, shard, 0.0, idle_timeout_s=5, new_timeout_s=0)
+    failing.record_failure(namespace, shard, 1.0, idle_timeout_s=0, new_timeout_s=0)
     assert not failing

@@ -1,0 +1,97 @@
+"""Confirms the ends of idle shards. The coordinator runs a shard again without that.
+
+A report may end a shard although its response is lost, or its release is late. The shard then
+admits requests again, because it would otherwise refuse them throughout an outage. Those may save
+work that only a running shard does. So an end is confirmed only if the shard has not been used
+between its report and its release. A crash or a lost lease confirms nothing.
+
+A wake is computed from the shard's state, so with wakes the stop must also be clean. Without them
+the stop changes nothing, and the confirmation waits for it only to share the release's request.
+"""
+
+import asyncio
+import logging
+import math
+from collections.abc import Callable, Iterable
+from functools import partial
+from typing import Final, NamedTuple
+
+from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator.executor.shards.events import ConfirmedEnd
+from shard_coordinator.executor.shards.wakes import Wakes, WakeSource
+from shard_coordinator.ownership.shard import Shard
+
+_log: Final = logging.getLogger("shard_coordinator.assignments")
+
+_LOG_S: Final = 60.0
+_STOP_WAIT_S: Final = 1.0
+
+
+class _Answer(NamedTuple):
+    wake_at: dict[WakeSource, float]
+    used_ms: int
+
+
+class IdleEnds:
+    """The shards of one executor that were reported as idle, and have not stopped yet."""
+
+    def __init__(
+        self, wakes: Wakes, clock: Callable[[], float], confirm: Callable[[ConfirmedEnd], object]
+    ) -> None:
+        self.wakes: Final = wakes
+        self.on_end: Callable[[Shard], object] = lambda _shard: None
+        """Called before the stop of a shard that ends as idle."""
+        self._clock: Final = clock
+        self._confirm: Final = confirm
+        self._reported_at: Final[dict[Shard, float]] = {}
+        self._answers: Final[dict[Shard, _Answer]] = {}
+        self._unclean_log: Final = LogThrottle(_LOG_S)
+
+    def note_report(self, shards: Iterable[Shard]) -> None:
+        """Note that these closed shards are about to be reported."""
+        self._reported_at.update(dict.fromkeys(shards, self._clock()))
+
+    def note_kept(self, shard: Shard) -> None:
+        """Note that the coordinator does not end the shard."""
+        self._reported_at.pop(shard, None)
+
+    def note_release(self, shard: Shard) -> None:
+        """Decide whether an ending shard was used since its report.
+
+        Call this before its code learns of the stop, because a clean-up is no use.
+        """
+        if (reported_at := self._reported_at.pop(shard, None)) is None:
+            return
+        activity = shard.activity
+        if not activity.close_if_no_work() or activity.awaits_retry:
+            return
+        if self._clock() - reported_at < activity.timeout_idle_s:
+            wake_at = {source: self._wake_at(shard, source) for source in self.wakes.sources}
+            self._answers[shard] = _Answer(wake_at, self.wakes.used_ms(shard))
+            self.on_end(shard)
+            if not wake_at:
+                confirm = partial(self.note_stop, shard, is_clean=False)
+                asyncio.get_running_loop().call_later(_STOP_WAIT_S, confirm)
+
+    def note_state_closing(self, shard: Shard) -> None:
+        """Ask again, because the task's clean-up may have changed the state."""
+        if (answer := self._answers.get(shard)) is not None:
+            sources = [source for source in answer.wake_at if source.reads_state]
+            answer.wake_at.update({source: self._wake_at(shard, source) for source in sources})
+
+    def note_stop(self, shard: Shard, *, is_clean: bool) -> None:
+        """Confirm the end of a shard that has stopped, if it is final."""
+        self._reported_at.pop(shard, None)
+        if (answer := self._answers.pop(shard, None)) is None:
+            return
+        if shard.is_finished:
+            self._confirm(ConfirmedEnd(shard.key, shard.epoch, math.inf))
+        elif is_clean or not answer.wake_at:
+            wake_at = min(answer.wake_at.values(), default=None)
+            self._confirm(ConfirmedEnd(shard.key, shard.epoch, wake_at, answer.used_ms))
+        elif self._unclean_log.allows(self._clock()):
+            hint = "its stop was not clean, so it runs again at once"
+            _log.warning("shard_cannot_sleep shard=%r hint=%s", shard.key, hint)
+
+    def _wake_at(self, shard: Shard, source: WakeSource) -> float:
+        return self.wakes.ask(shard, source) + self._clock()

@@ -1,0 +1,31 @@
+"""The record of a key that must run again after its shard has ended."""
+
+from typing import Final
+
+from msgspec import Struct
+
+from coordinator.core.model.jobs import JobRecords
+
+ASLEEP_MAX: Final = 1_000_000
+"""Sleeping keys per namespace. Beyond this, a shard that needs a wake keeps running.
+
+The number is part of the log format."""
+
+
+class Wake(Struct, frozen=True, gc=False, array_like=True):
+    """When a key must run again. Times are Unix milliseconds. The field order is stored.
+
+    The key is *asleep* while it has this record and no shard. The record stays when the shard is
+    created again, until that shard's own end replaces it.
+    """
+
+    at_ms: int | None
+    """None only if the record is not final."""
+    used_ms: int = 0
+    """The shard's last use, from which its next owner knows the jobs that it owes. 0 if unknown."""
+    is_final: bool = True
+    """False from an owner's report of an idle shard until it confirms the end."""
+    clean_revision: int = 0
+    """While the key is asleep after a clean stop, the revision in which it fell asleep."""
+    jobs: JobRecords = ()
+    """While the key is asleep, the records of its jobs."""

@@ -1,0 +1,41 @@
+"""Creates the shards of the sleeping keys whose time has come."""
+
+from typing import Final
+
+from coordinator.core.commands import Command, DeclareShards
+from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.soft_state import SoftState
+
+INTERVAL_S: Final = 0.25
+STARTS_PER_EXECUTOR: Final = 100
+"""No more wait for their start, or a caller's new key would queue behind every key that is due."""
+KEYS_MIN: Final = 5
+"""Keys in each interval, so that shards which never start cannot stop all wakes."""
+KEYS_MAX: Final = 500
+
+
+def plan_wakes(namespace: NamespaceState, soft: SoftState, now: float, at_ms: int) -> list[Command]:
+    """Wake the next keys. They stay asleep while no executor or no room is available."""
+    next_ms = namespace.wakes.next_ms
+    if next_ms is None or at_ms < next_ms or now < soft.wakes_at:
+        return []
+    soft.wakes_at = now + INTERVAL_S
+    names = [name for name, record in namespace.executors.items() if namespace.accepts(record)]
+    waiting = namespace.unassigned_count - len(namespace.strikes.failed)
+    waiting += sum(soft.unstarted.count(namespace, one) for one in names if one in soft.unstarted)
+    room = namespace.info.policy.max_shards - len(namespace.shards) if names else 0
+    count = min(max(STARTS_PER_EXECUTOR * len(names) - waiting, KEYS_MIN), KEYS_MAX, room)
+    if not (keys := tuple(namespace.wakes.due(at_ms, count))):
+        return []
+    name = namespace.info.name
+    return [DeclareShards(namespace=name, keys=keys, are_temporary=True, only_asleep=True)]
+
+
+def next_key_wake(
+    namespace: NamespaceState, soft: SoftState, now: float, at_ms: int
+) -> float | None:
+    """When `plan_wakes` may have something to do."""
+    next_ms = namespace.wakes.next_ms
+    if next_ms is None or not namespace.executors:
+        return None
+    return max(soft.wakes_at, now + (next_ms - at_ms) / 1000)
