@@ -1,0 +1,1 @@
+"""Checks each way into user code against each promise, under each kind of stop."""

@@ -1,0 +1,73 @@
+"""The cells in which a promise does not hold, and the words with which the manual says so."""
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from tests.ways.programs import requests, tasks
+
+STRICT_PROMISES = ("waits", "saved", "whole", "once", "unclean", "reported")
+"""Breaking these loses or repeats work, or hides that. Words in the manual are no excuse here."""
+
+
+@dataclass(frozen=True)
+class Documented:
+    promises: tuple[str, ...]
+    covers: Callable
+    page: str  # in docs/
+    quote: str
+    example: str  # a scene that breaks the first of the promises
+    harmed_program: str | None = None
+    """A test of a correct program that a repair would break.
+
+    An exception to a strict promise needs one, unless all its scenes exceed their time limit.
+    """
+
+
+def _runs_in_thread(scene):
+    return scene.way.is_plain or scene.body == "thread"
+
+
+def _is_not_measured(scene):
+    names_no_shard = (requests.InUse, requests.StoredUse, requests.Transaction)
+    is_own_code = scene.program in (*names_no_shard, requests.BoardServing, tasks.GeneratorTask)
+    return is_own_code or scene.role in ("start", "stop")
+
+
+EXCEPTIONS = {
+    "a thread outlasts its limit": Documented(
+        ("alone",),
+        lambda scene: _runs_in_thread(scene) and not scene.is_in_time,
+        "workers/running-work.md",
+        "A thread cannot be cancelled, so it must stop when `shard.may_act()` is false",
+        example="plain job / store / drain / hung",
+    ),
+    "stop code outlasts its limit": Documented(
+        ("alone",),
+        lambda scene: scene.role == "stop" and not scene.is_in_time,
+        "workers/running-work.md",
+        "If a save exceeds its limit, the next owner starts without it",
+        example="stop code / callbacks / drain / hung",
+    ),
+    "a program measures its own blocks": Documented(
+        ("cpu",),
+        _is_not_measured,
+        "workers/load.md",
+        "For other work, name the shard",
+        example="in_use / store / none / cpu",
+    ),
+    "a store has no Flask context": Documented(
+        ("flask",),
+        lambda scene: scene.setup.has_store and scene.role in ("start", "stop"),
+        "workers/frameworks.md",
+        "The functions of a `Stored` have no context",
+        example="plain start / plain store / none / flask",
+    ),
+}
+
+
+def exception_for(promise, scene):
+    """Return the name of the exception that covers this cell, or None."""
+    for name, exception in EXCEPTIONS.items():
+        if promise in exception.promises and exception.covers(scene):
+            return name
+    return None
