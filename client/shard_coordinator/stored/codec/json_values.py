@@ -20,7 +20,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored.codec import plain_values
+from shard_coordinator.stored.codec import plain_values, pydantic_dumps
 from shard_coordinator.stored.codec.stand_ins import with_stand_ins
 
 Path = list[str | int]
@@ -109,6 +109,8 @@ def to_builtins(value: Any, levels: float = math.inf) -> Any:
 
 def dump_model(model: Any) -> Any:
     """Return the fields of a Pydantic model, by name."""
+    if has_stock_method(type(model), "model_dump"):
+        return pydantic_dumps.dump(model)
     return model.model_dump(mode="json", round_trip=True, by_alias=False)
 
 

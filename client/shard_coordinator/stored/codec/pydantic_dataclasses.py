@@ -11,7 +11,6 @@ import dataclasses
 import functools
 import sys
 from collections.abc import Sequence
-from collections.abc import Set as AbstractSet
 from typing import Any, Final
 
 from shard_coordinator.stored.codec.schema_nodes import Schema, definitions_in, nodes, text_at
@@ -32,13 +31,6 @@ def adapter_of(kind: Any) -> Any:
     """Return the `TypeAdapter`. A subclass's inherited serializer would miss its new fields."""
     pydantic: Any = sys.modules["pydantic"]
     return pydantic.TypeAdapter(kind)
-
-
-def dump(record: Any, only: AbstractSet[str] | None = None) -> Any:
-    """Return Pydantic's JSON form of the record, with its fields by name."""
-    kind: Any = type(record)
-    adapter = adapter_of(kind)
-    return adapter.dump_python(record, mode="json", round_trip=True, by_alias=False, include=only)
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)

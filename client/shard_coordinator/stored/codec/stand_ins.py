@@ -16,7 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored.codec import pydantic_dataclasses
+from shard_coordinator.stored.codec import pydantic_dumps
 from shard_coordinator.stored.codec.outlines import Outline, outline_of, saved_attributes
 from shard_coordinator.stored.codec.plain_values import JSON_SCALARS, in_own_order, is_plain
 
@@ -154,13 +154,14 @@ def _with_custom_fields(record: Any, custom_fields: frozenset[str]) -> Any:
     """Return Pydantic's form of the custom fields, and the others as they are."""
     names = saved_attributes(type(record)) or []
     if len(names) == len(custom_fields):
-        return pydantic_dataclasses.dump(record)
-    custom = pydantic_dataclasses.dump(record, custom_fields)
-    return {
-        name: custom[name] if name in custom else getattr(record, name)
+        return pydantic_dumps.dump(record)
+    custom = pydantic_dumps.dump(record, custom_fields)
+    unset = msgspec.UNSET
+    parts = {
+        name: custom.get(name, unset) if name in custom_fields else getattr(record, name, unset)
         for name in names
-        if name in custom or (name not in custom_fields and hasattr(record, name))
     }
+    return {name: part for name, part in parts.items() if part is not unset}
 
 
 def _copy_with(record: Any, changes: dict[str, Any]) -> Any:

@@ -3,7 +3,12 @@
 import functools
 from typing import Any, Final
 
-from shard_coordinator.stored.codec import json_values, pydantic_dataclasses, typed_loads
+from shard_coordinator.stored.codec import (
+    json_values,
+    pydantic_dataclasses,
+    pydantic_dumps,
+    typed_loads,
+)
 from shard_coordinator.stored.codec.annotations import classes_in, without_alias
 from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.codec.differences import differences
@@ -55,7 +60,7 @@ class TypedJson(TypedCodec):
     def _encode(self, value: Any) -> bytes:
         if self._is_pydantic_dataclass and isinstance(value, self._kind):
             ready = with_stand_ins(value, in_pydantic=True)
-            return json_values.encode(pydantic_dataclasses.dump(ready))
+            return json_values.encode(pydantic_dumps.dump(ready, convert=json_values.to_builtins))
         if self._has_only_known_parts:
             try:
                 return json_values.encode_typed(value, self._levels)

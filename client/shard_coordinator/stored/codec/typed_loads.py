@@ -35,9 +35,9 @@ from shard_coordinator.stored.codec.annotations import (
 from shard_coordinator.stored.codec.pydantic_dataclasses import (
     adapter_of,
     custom_fields,
-    dump,
     is_pydantic_class,
 )
+from shard_coordinator.stored.codec.pydantic_dumps import dump
 
 NEW_ROW_PREFIX: Final = b" "
 _CLASSES_MAX: Final = 1024
