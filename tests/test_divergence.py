@@ -18,6 +18,7 @@ import contextlib
 import pytest
 
 from coordinator.consensus import TransferFailed
+from coordinator.consensus.patches import withhold_snapshot
 from coordinator.core import commands
 from coordinator.core.rules import expiry
 from coordinator.leader import divergence
@@ -232,3 +233,43 @@ async def test_three_different_states_all_serve_and_repairs_converge_on_the_lead
     await cluster.empty_and_restart("n3")
     await cluster.wait_for_equal_hashes()
     await until(cluster.replicas_are_equal)
+
+
+@pytest.mark.usefixtures("_frequent_rounds")
+async def test_a_rolling_restart_leaves_the_damage_on_the_outvoted_node(
+    cluster: DivergingCluster, monkeypatch, caplog
+):
+    monkeypatch.setattr(withhold_snapshot, "DENIAL_S", 0.5)
+    await cluster.start_with_two_executors()
+    cluster.nodes["n3"].store.state.former["damage"] = 1.0
+    await until(lambda: cluster.nodes["n1"].consensus.outvoted_peers == {"n3"})
+    assert cluster.nodes["n1"].consensus.plan_transfer() == "n2"
+    await cluster.stop_node("n2")
+    for key in ("a", "b", "c", "last"):
+        await cluster.request("n1", "POST", f"{JOBS}/shards", {"keys": [key]})
+    outvoted = cluster.nodes["n3"].consensus
+    await until(lambda: "last" in cluster.jobs_replica("n3").shards)
+    index = outvoted.status().applied_index
+    outvoted.take_snapshot()
+    await until(lambda: outvoted.status().snapshot_index >= index)
+    await cluster.stop_node("n1")
+    await cluster.stop_node("n3")
+    await cluster.start_node("n3", FORMATS)
+    await cluster.start_node("n2", FORMATS)
+    await until(lambda: "outvoted_state_withheld node=n3 peer=n2 awaited=n1" in caplog.text)
+    await cluster.start_node("n1", FORMATS)
+    await until(lambda: cluster.nodes["n2"].consensus.status().applied_index >= index)
+    assert "damage" not in cluster.nodes["n2"].store.state.former
+
+
+@pytest.mark.usefixtures("_frequent_rounds")
+async def test_a_stopped_node_decides_a_tie_from_the_log(cluster: DivergingCluster):
+    """If the damaged leader compacted its log, n2 would get its state and outvote n3."""
+    await cluster.start_with_two_executors()
+    await cluster.stop_node("n2")
+    cluster.nodes["n1"].store.state.former["damage"] = 1.0
+    for _ in range(4):
+        await cluster.wait_for_mismatch("n1")
+    await cluster.start_node("n2", FORMATS)
+    await until(lambda: any(cluster.comparison(name).is_outvoted for name in cluster.nodes))
+    assert [name for name in cluster.nodes if cluster.comparison(name).is_outvoted] == ["n1"]

@@ -36,6 +36,7 @@ from coordinator.consensus.patches.safeguards import (
     NonEmptyLog,
     ResourceLimits,
 )
+from coordinator.consensus.patches.withhold_snapshot import WithholdSnapshot
 from coordinator.consensus.raft.confirmations import (
     TIMEOUT_S,
     Confirmation,
@@ -64,6 +65,7 @@ PATCHES: Final[tuple[type[RaftPatch], ...]] = (
     StepDown,
     PreVote,
     SafeSnapshots,
+    WithholdSnapshot,
     MismatchReply,
     PrefixMatch,
     NoForwarding,
@@ -112,6 +114,7 @@ class ConsensusNode:
         self._monotonic = monotonic
         self._cluster_id = self._raft.engine.log.notes.get("cluster_id")
         self._started_empty = self._cluster_id is None
+        self._raft.is_outvoted = self.was_outvoted
         self.is_restarting: Callable[[], bool] = lambda: False
         """The value of `Hello.is_restarting`."""
         self._linked: tuple[Membership, Membership] | None = None
@@ -489,6 +492,16 @@ class ConsensusNode:
         """Store whether this node's state differs from that of a majority."""
         origin = _origin(self._cluster_id or "")
         self._raft.engine.log.note("outvoted", origin if is_outvoted else "")
+        self._raft.is_outvoted = is_outvoted
+
+    @property
+    def outvoted_peers(self) -> frozenset[str]:
+        """The peers that are known to be outvoted. A transfer chooses them last."""
+        return self._raft.outvoted_peers
+
+    @outvoted_peers.setter
+    def outvoted_peers(self, peers: frozenset[str]) -> None:
+        self._raft.outvoted_peers = peers
 
     def plan_transfer(self, to: str | None = None) -> str:
         """Check a transfer and return its target. Raises NotLeader or TransferFailed."""

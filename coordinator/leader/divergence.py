@@ -16,8 +16,9 @@ majority, all nodes keep serving: none is known to be wrong. An outvoted node ma
 complete log, so it votes and can be elected, but then only transfers leadership.
 
 Each mismatch starts a snapshot, so that a node that was emptied for repair does not replay the
-faulty entry. An outvoted node keeps its log instead. If it were elected without it, it would send
-its own state to a peer that is a few entries behind, and the two would then be the majority.
+faulty entry. That waits until the round is decided, and an outvoted node keeps its log instead.
+Otherwise a voter that is a few entries behind would get a state that may be the wrong one, and
+would then vote for it. The `withhold-snapshot` patch covers a log that is compacted for its length.
 """
 
 import asyncio
@@ -64,6 +65,7 @@ class _Reports:
 
     round: str
     by_node: dict[str, Report]
+    is_outvoted: bool
 
 
 class _Sender(asyncio.Protocol):
@@ -92,7 +94,7 @@ class DivergenceCheck:
         self._hashing: asyncio.Task[None] | None = None
         self._began_at = clock.monotonic()
         self._hashing_s = 0.0
-        self._logged_round = ""
+        self._logged_round = self._compacted_round = ""
         self._complete: dict[str, tuple[Multiplexer, _Reports]] = {}
         """By peer, its link and a response with every member's report for the current round. That
         response cannot change until the next round, or until the peer restarts and reconnects."""
@@ -115,6 +117,8 @@ class DivergenceCheck:
         while True:
             await asyncio.sleep(POLL_S)
             answers = await self._fetch_all()
+            outvoted = (peer for peer, answer in answers.items() if answer.is_outvoted)
+            self._consensus.outvoted_peers = frozenset(outvoted)
             if self._leader.is_leading:
                 with contextlib.suppress(ConsensusError):  # the next poll tries again
                     await self._lead(answers)
@@ -148,7 +152,8 @@ class DivergenceCheck:
 
     def _serve(self) -> asyncio.Protocol:
         comparison = self._comparison
-        return _Sender(msgspec.json.encode(_Reports(comparison.round, comparison.reports)))
+        reports = _Reports(comparison.round, comparison.reports, comparison.is_outvoted)
+        return _Sender(msgspec.json.encode(reports))
 
     async def _fetch_all(self) -> dict[str, _Reports]:
         answers: dict[str, _Reports] = {}
@@ -186,11 +191,12 @@ class DivergenceCheck:
             self._report_difference(differing)
 
     def _report_difference(self, peers: list[str]) -> None:
-        if self._logged_round != self._comparison.round:
-            self._logged_round = self._comparison.round
-            log.error("state_diverged round=%s peers=%s", self._logged_round, ",".join(peers))
-            # The repair is to restart a node with an empty disk. It must then get a snapshot,
-            # because replaying the log could cause the same difference again.
+        round_id = self._comparison.round
+        if self._logged_round != round_id:
+            self._logged_round = round_id
+            log.error("state_diverged round=%s peers=%s", round_id, ",".join(peers))
+        if self._comparison.is_decided and self._compacted_round != round_id:
+            self._compacted_round = round_id
             if not self._comparison.is_outvoted:
                 self._consensus.take_snapshot()
 

@@ -70,6 +70,8 @@ class Comparison:
     node: str = ""
     is_outvoted: bool = False
     """Whether a majority has another state. Only agreeing with a majority resets this."""
+    is_decided: bool = False
+    """Whether this round has a majority, or the reports of all voters."""
     round: str = ""
     reports: dict[str, Report] = field(default_factory=dict)
     matches: dict[str, bool] = field(default_factory=dict)
@@ -83,7 +85,7 @@ class Comparison:
         """Start a round. `cluster_id` is that of the hashed state."""
         self.matches = {peer: same for peer, same in self.matches.items() if peer in self.reports}
         self.round, self._cluster_id, self.reports = round_id, cluster_id, {}
-        self._is_settled = False
+        self.is_decided = self._is_settled = False
 
     def add(self, reports: Mapping[str, Report], voters: Collection[str]) -> None:
         """Take in reports of the current round."""
@@ -98,9 +100,11 @@ class Comparison:
         if len({digest.records for digest in serving}) > 1:
             self._conflict_id = self._cluster_id
         votes = Counter(self.reports[name].digest for name in voters if name in self.reports)
+        self.is_decided = votes.total() == len(voters)
         for digest, count in votes.items():
             if 2 * count > len(voters):
                 self.is_outvoted = digest != own.digest
+                self.is_decided = True
                 self._is_settled = serving <= {digest}
 
     @property

@@ -11,6 +11,7 @@ import pytest
 from coordinator.consensus import NotLeader, TransferFailed
 from coordinator.consensus.raft import transfer as transfer_module
 from tests.consensus.cluster import running_cluster
+from tests.waiting import until
 
 
 async def test_a_leadership_is_transferred_to_a_caught_up_follower():
@@ -22,6 +23,18 @@ async def test_a_leadership_is_transferred_to_a_caught_up_follower():
         successor = await cluster.wait_for_leader()
         assert successor.config.name == target
         assert await successor.propose(b"b") == 2
+
+
+@pytest.mark.parametrize("position", [0, 1])
+async def test_an_outvoted_follower_is_chosen_last(position):
+    async with running_cluster() as cluster:
+        leader = await cluster.wait_for_leader()
+        outvoted, healthy = cluster.followers()[position], cluster.followers()[1 - position]
+        leader.outvoted_peers = frozenset([outvoted.config.name])
+        await leader.propose(b"a")
+        await until(lambda: leader.plan_transfer() == healthy.config.name)
+        await healthy.stop()
+        await until(lambda: leader.plan_transfer() == outvoted.config.name)
 
 
 async def test_proposals_wait_for_a_transfer_and_then_name_the_new_leader():

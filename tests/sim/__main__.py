@@ -1,13 +1,13 @@
 """Run seeded fault scripts against a simulated cluster on a virtual clock.
 
 A seed determines a script: a numbered list of faults. The scope selects what is simulated: Raft
-alone (consensus), nodes with their clients (system), those with pools and ceilings (limits), with
-shards that end by themselves (ending), with counters in a `Stored` (stored), with failing tasks
-and a list of keys (tasks), or with a job (scheduled). The first failing script is shrunk to
-the lines that it needs to fail.
+alone (consensus) or with damaged states (outvoted), nodes with their clients (system), those with
+pools and ceilings (limits), with shards that end by themselves (ending), with counters in a
+`Stored` (stored), with failing tasks and a list of keys (tasks), or with a job (scheduled). The
+first failing script is shrunk to the lines that it needs to fail.
 
 To show that a safety measure is needed, --without disables it. The measures are our patches to the
-Raft library in the consensus scope, and ownership rules in the others.
+Raft library in the first two scopes, and ownership rules in the others.
 """
 
 import argparse

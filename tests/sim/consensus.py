@@ -14,14 +14,14 @@ break. A *patch* is one of the fixes that this project applies to its Raft libra
 some to show that they are needed.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 
 from coordinator.consensus.node import PATCHES
 from tests.sim.checker import Violation
 from tests.sim.clients import Clients
 from tests.sim.cluster import SimCluster
-from tests.sim.config import draw_config
+from tests.sim.config import SimConfig, draw_config
 from tests.sim.faults import Event, Injector, draw_script
 
 FAULT_PHASE_S = 14.0
@@ -61,13 +61,19 @@ class Outcome:
 class Scenario:
     """A run of one seed, with its whole fault script or only the lines numbered in `only`."""
 
+    cluster_type = SimCluster
+    injector_type = Injector
+    extra_faults: Mapping[str, float] | None = None
+    """The relative frequencies of the faults that `injector_type` adds."""
+    catch_up_s = CATCH_UP_S
+
     def __init__(
         self, seed: int, without: Sequence[str] = (), only: Collection[int] | None = None
     ) -> None:
         self.seed = seed
-        config = draw_config(seed)
+        config = self._draw_config()
         self.config = config
-        self.cluster = SimCluster(
+        self.cluster = self.cluster_type(
             f"consensus {seed}",
             patches=[patch for patch in PATCHES if patch.name not in without],
             delay_s=config.delay_s,
@@ -81,7 +87,7 @@ class Scenario:
             founders=config.founders,
         )
         self.world = self.cluster.world
-        self.injector = Injector(
+        self.injector = self.injector_type(
             self.cluster,
             may_lose_majority=config.may_lose_majority,
             may_wipe_nodes=config.may_wipe_nodes,
@@ -93,6 +99,9 @@ class Scenario:
         self.last_command_number = 0
         self.have_faults_ended = False
 
+    def _draw_config(self) -> SimConfig:
+        return draw_config(self.seed)
+
     def _draw_script(self) -> tuple[Event, ...]:
         return draw_script(
             self.seed,
@@ -102,6 +111,7 @@ class Scenario:
             end_s=BOOT_S + FAULT_PHASE_S,
             # `founders`, the initial number of members, is set only if the members change.
             changes_members=self.config.founders is not None,
+            extra_faults=self.extra_faults,
         )
 
     def run(self) -> Outcome:
@@ -150,10 +160,11 @@ class Scenario:
 
     def _wait_until_caught_up(self) -> None:
         """Wait until all members vote, follow one leader and have applied the same entries."""
-        self.world.run_for(CATCH_UP_S, stop_when=self.cluster.is_settled)
+        self.world.run_for(self.catch_up_s, stop_when=self.cluster.is_settled)
         if not self.cluster.is_settled():
             raise Violation(
-                f"not caught up {CATCH_UP_S} s after the faults: {self._describe_log_positions()}"
+                f"not caught up {self.catch_up_s} s after the faults: "
+                + self._describe_log_positions()
             )
 
     def _check_final_state(self) -> None:

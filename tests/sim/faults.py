@@ -5,7 +5,7 @@ depends only on its seed, not on the run, so removing a line leaves the others u
 """
 
 import random
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Final
 
@@ -81,6 +81,7 @@ def draw_script(
     every_s: tuple[float, float],
     end_s: float,
     changes_members: bool = False,
+    extra_faults: Mapping[str, float] | None = None,
 ) -> tuple[Event, ...]:
     """Generate the fault script of a seed."""
     rng = random.Random(f"faults {seed}")
@@ -88,6 +89,7 @@ def draw_script(
         COMMON_FAULTS
         | (FAULTS_WITH_DISKS if has_disks else FAULTS_WITHOUT_DISKS)
         | (MEMBERSHIP_FAULTS if changes_members else {})
+        | dict(extra_faults or {})
     )
     events: list[Event] = []
     at_s = rng.uniform(0.0, 1.0)

@@ -39,6 +39,8 @@ class SimStateMachine:
         self.product_machine = StateMachine()
         self.history_hash = b"\0" * 8
         """A running hash of all entries and their outcomes, for comparing nodes."""
+        self.is_damaged = False
+        """Stands for a wrong record, which no entry causes but a snapshot carries."""
 
     def apply(self, index: int, payload: bytes) -> int | Outcome:
         """Return the log index for a numbered command, or the outcome for a real one."""
@@ -55,7 +57,8 @@ class SimStateMachine:
 
     def parts(self) -> Iterator[bytes]:
         """Return the snapshot parts: the numbers, then the real state."""
-        packed: bytes = msgpack.packb((self.applied_numbers, self.history_hash))
+        damage = ["damaged"] if self.is_damaged else []
+        packed: bytes = msgpack.packb((self.applied_numbers, self.history_hash, *damage))
         return itertools.chain([packed], self.product_machine.parts())
 
     def prepare(self, parts: Iterator[bytes]) -> Generator[None, None, Callable[[], None]]:
@@ -63,12 +66,13 @@ class SimStateMachine:
 
         The caller runs other work at each `yield`.
         """
-        numbers, history_hash = msgpack.unpackb(next(parts))
+        numbers, history_hash, *damage = msgpack.unpackb(next(parts))
         yield
         install_product_state = yield from self.product_machine.prepare(parts)
 
         def install() -> None:
             self.applied_numbers, self.history_hash = numbers, history_hash
+            self.is_damaged = bool(damage)
             install_product_state()
 
         return install

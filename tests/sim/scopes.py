@@ -1,12 +1,13 @@
 """The simulations that `--scope` selects, behind one interface for the runner and the shrinker.
 
-`consensus` runs Raft alone. `system` runs whole nodes with executors, routers and an operator.
+`consensus` runs Raft alone, and `outvoted` adds damaged states to that.
+`system` runs whole nodes with executors, routers and an operator.
 `limits` adds pools and ceilings to that, and `ending` uses an open namespace whose shards end by
 themselves. `stored` adds counters in a `Stored`, and `tasks` adds failing tasks, hung starts and a
 changing list of keys.
 
 Each can disable safety measures by name, to show that they are needed: *patches* to the
-Raft library in `consensus`, and ownership *rules* in the others.
+Raft library in the first two, and ownership *rules* in the others.
 
 `python -m tests.sim` takes that option. A seed determines a run and its *script*, which has one
 fault per line. The runner (`runner.py`) runs many seeds, and can save their outcomes in a *resume
@@ -18,7 +19,7 @@ from dataclasses import dataclass, replace
 from typing import Final, Protocol
 
 from coordinator.consensus.node import PATCHES
-from tests.sim import consensus
+from tests.sim import consensus, outvoted
 from tests.sim.faults import Event
 from tests.sim.system import ending, limits, rules, scheduled, stored, system, tasks
 
@@ -81,6 +82,12 @@ CONSENSUS: Final = Scope(
     ),
     rules=tuple(patch.name for patch in PATCHES),
 )
+OUTVOTED: Final = replace(
+    CONSENSUS,
+    name="outvoted",
+    run_seed=outvoted.run_seed,
+    script=lambda seed, without, only: outvoted.OutvotedScenario(seed, without, only).script,
+)
 SYSTEM: Final = Scope(
     name="system",
     run_seed=system.run_seed,
@@ -132,5 +139,6 @@ SCHEDULED: Final = replace(
     script=lambda seed, _without, only: scheduled.JobScenario(seed, only).script,
 )
 SCOPES: Final[Mapping[str, Scope]] = {
-    scope.name: scope for scope in (CONSENSUS, SYSTEM, LIMITS, ENDING, STORED, TASKS, SCHEDULED)
+    scope.name: scope
+    for scope in (CONSENSUS, OUTVOTED, SYSTEM, LIMITS, ENDING, STORED, TASKS, SCHEDULED)
 }

@@ -38,6 +38,10 @@ DEDICATED_TESTS = {
         "sim/test_flapping.py",
         "test_a_flapping_minority_changes_no_leader_only_with_pre_vote",
     ),
+    "withhold-snapshot": (
+        "sim/test_outvoted.py",
+        "test_a_rolling_restart_spreads_the_damage_only_without_the_patch",
+    ),
     "once": (
         "consensus/patches/test_safeguards.py",
         "test_a_proposal_that_a_snapshot_covers_gets_a_result_only_with_the_patch",

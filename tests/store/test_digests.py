@@ -109,6 +109,21 @@ def test_only_a_majority_of_voters_outvotes(digests, nodes_unlike_n1, is_n1_outv
     assert (comparison.differing, comparison.is_outvoted) == (nodes_unlike_n1, is_n1_outvoted)
 
 
+@pytest.mark.parametrize(
+    ("digests", "is_decided"),
+    [
+        ({"n1": A, "n2": A}, True),
+        ({"n1": A, "n2": B, "n3": C}, True),
+        ({"n1": A, "n2": B}, False),
+        ({"n1": A, "n2": B, "learner": A}, False),
+        ({"n2": B, "n3": B}, False),
+    ],
+)
+def test_a_round_is_decided_by_a_majority_or_by_all_voters(digests, is_decided):
+    decided_before = run_round(Comparison("n1"), n1=A, n2=A, n3=A)
+    assert run_round(decided_before, **digests).is_decided == is_decided
+
+
 def test_an_outvoted_node_stays_outvoted_until_it_agrees_with_a_majority():
     comparison = run_round(Comparison("n1"), n1=A, n2=B, n3=B)
     assert run_round(comparison, n1=A, n2=B).is_outvoted

@@ -56,6 +56,8 @@ class MemberContext(Protocol):
     rng: random.Random
     now: float
     is_quarantined: bool
+    is_outvoted: bool
+    outvoted_peers: frozenset[str]
     has_unsent_entries: bool
     is_congested: Callable[[str], bool]
     recovery_payload: Callable[[], bytes] | None
@@ -78,6 +80,9 @@ class MemberContext(Protocol):
 
     def send_keepalive(self, peer: str) -> None:
         """Respond to a leader's append without acknowledging or rejecting it."""
+
+    def offer_leadership(self, peer: str) -> bool:
+        """Ask `peer` to start an election now. Return False unless it has the whole log."""
 
     def available(self) -> set[str]:
         """Return the nodes, this one included, that are connected and not quarantined."""

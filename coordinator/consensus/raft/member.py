@@ -66,6 +66,10 @@ class RaftMember:
     recovery_payload: Callable[[], bytes] | None = None
     """Builds the entry that tells the state machine that committed entries may have been lost.
     Without it, this node starts no recovery election."""
+    is_outvoted = False
+    """Whether this node's state is known to differ from that of a majority."""
+    outvoted_peers: frozenset[str] = frozenset()
+    """The peers that have said so of their own state."""
 
     def __init__(
         self,

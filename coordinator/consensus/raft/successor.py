@@ -70,7 +70,7 @@ class SuccessorSearch:
             self._found.set_result(peer)
 
     def _on_measure(self, peer: str, message: Message) -> None:
-        if peer == self._raft.leader and self._can_vote():
+        if peer == self._raft.leader and self._can_vote() and not self._raft.is_outvoted:
             self._measurement = _Measurement(peer, message["id"])
             self._begin_round(self._measurement)
 

@@ -101,13 +101,15 @@ class LeadershipTransfer:
     def _most_caught_up(self) -> str | None:
         """Return the voter with the most entries, and among equals the one that lagged least.
 
-        Writes are rare, so a follower with a slow link usually has every entry too.
+        Writes are rare, so a follower with a slow link usually has every entry too. An outvoted
+        voter comes last, because it would only pass the leadership on.
         """
         raft = self._raft
 
-        def rank(peer: str) -> tuple[int, float, str]:
+        def rank(peer: str) -> tuple[bool, int, float, str]:
             last_index = raft.engine.match_index.get(raft.members[peer], 0)
-            return last_index, -self._followers.record_of(peer).lag_s(raft.now), peer
+            lag_s = self._followers.record_of(peer).lag_s(raft.now)
+            return peer not in raft.outvoted_peers, last_index, -lag_s, peer
 
         connected = raft.links & raft.quorum.voters
         candidates = [peer for peer in connected if not raft.peer_is_quarantined(peer)]

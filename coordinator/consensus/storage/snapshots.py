@@ -117,6 +117,7 @@ class SnapshotStore:
     def __init__(self, machine: SlicedMachine) -> None:
         self._machine = machine
         self.should_install: Callable[[Entry], bool] = lambda _last: True
+        self.is_withheld: Callable[[], bool] = lambda: False
         self.on_unknown: Callable[[str], None] = lambda _reason: None
         self.index = 0
         self.created_at_s: float | None = None
@@ -221,8 +222,9 @@ class SnapshotStore:
     # Sending.
 
     def getTransmissionData(self, transmissionID: Any) -> Chunk | None:
-        """Return a peer's next chunk (the last is empty), or None if there is no snapshot."""
-        if self._encoded is None:
+        """Return a peer's next chunk (the last is empty), or None if there is none to send."""
+        if self._encoded is None or self.is_withheld():
+            self._sending.pop(transmissionID, None)
             return None
         # Finish the transfer even if a newer snapshot exists, or a slow peer might never get one.
         fresh = (self._encoded, 0, self.index)
