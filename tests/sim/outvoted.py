@@ -5,8 +5,8 @@ at once. The verdict lasts until the node is emptied. Like a real node, an outvo
 its leadership to each healthy peer in turn.
 
 Beside the checks of `consensus.py`, an outvoted node may begin to send its state only while it is
-connected to every other voter, and no healthy, admitted one has its log. After the faults, a node that
-is not outvoted must lead.
+connected to every other voter, and no healthy, admitted one has its log. After the faults, a
+node that is not outvoted must lead.
 """
 
 from collections.abc import Collection, Mapping, Sequence

@@ -13,8 +13,10 @@ from shard_coordinator.fencing.awaitables import reject_awaitable
 _MYSQL_PACKAGES: Final = ("pymysql", "aiomysql", "asyncmy", "MySQLdb", "mysql", "mariadb")
 _MYSQL_IN_TRANSACTION: Final = 1  # the protocol's SERVER_STATUS_IN_TRANS bit
 _LIBPQ_IN_TRANSACTION: Final = {0: False, 2: True}  # PQTRANS_IDLE, PQTRANS_INTRANS
-_USE_ASYNC: Final = "admit() got an async database object; use `await fence.admit_async(...)`"
-_USE_BLOCKING: Final = "admit_async() got a blocking database object; use `fence.admit(...)`"
+_USE_ASYNC: Final = (
+    "the database object is async; use `await fence.admit_async(...)` or `admit_all_async`"
+)
+_USE_BLOCKING: Final = "the database object is blocking; use `fence.admit(...)` or `admit_all`"
 
 
 @dataclass(frozen=True, slots=True)

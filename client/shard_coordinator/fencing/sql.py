@@ -4,9 +4,9 @@ This module chooses the statements and interprets their results; `drivers` runs 
 """
 
 import re
-from collections.abc import Generator, Iterable
-from contextlib import suppress
-from typing import Any, Final, Protocol
+from collections.abc import Generator, Iterable, Sequence
+from itertools import batched
+from typing import Any, Final, Protocol, cast
 
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.fencing.drivers import (
@@ -32,13 +32,14 @@ MYSQL_TABLE_OPTIONS: Final = (
     "/*! ENGINE=InnoDB CHARACTER SET utf8mb4 */"
     " /*M! COLLATE utf8mb4_nopad_bin */ /*!80017 COLLATE utf8mb4_0900_bin */"
 )
+_BATCH_SHARDS: Final = 1000  # each takes three arguments, and asyncpg allows 32,767
 _NO_TRANSACTION: Final = (
     "the fence needs a transaction, but the connection is in autocommit mode; begin a transaction,"
     " then admit and write inside it"
 )
 
 # Yields statements and receives their results or errors, for blocking and async callers alike.
-_Steps = Generator[Statement, int | None]
+type _Steps[T] = Generator[Statement, int | None, T]
 
 
 class Cursor(Protocol):
@@ -123,35 +124,48 @@ class SqlFence:
         reads first needs `BEGIN IMMEDIATE`.
         """
         driver = blocking_driver(cursor, self._placeholder)
-        steps = self._steps(driver, Token.of(owned))
-        with suppress(StopIteration):
-            statement = next(steps)
-            while True:
-                try:
-                    result = driver.run(statement)
-                except Exception as error:  # noqa: BLE001 - raised again by the generator
-                    statement = steps.throw(error)
-                else:
-                    statement = steps.send(result)
+        _run(driver, self._steps(driver, Token.of(owned)))
+
+    async def admit_async(self, cursor: Executable, owned: Owned) -> None:
+        """`admit` for an async cursor, asyncpg connection, `AsyncConnection` or `AsyncSession`."""
+        driver = await async_driver(cursor, self._placeholder)
+        await _run_async(driver, self._steps(driver, Token.of(owned)))
 
     def admit_all(
         self, cursor: Cursor | Executable, shards: Iterable[Owned]
     ) -> dict[Token, FencedOut]:
-        """`admit` for several shards, usually in two statements. Returns those that it rejects."""
-        tokens = sorted(map(Token.of, shards), key=lambda t: (t.namespace, t.key, -t.epoch))
-        tokens = list(dict.fromkeys(tokens))
-        if self._admit_together(blocking_driver(cursor, self._placeholder), tokens):
-            return {}
+        """`admit` for several shards, in a fixed order and usually in two statements.
+
+        **It returns the rejected shards with their errors, and does not raise `FencedOut`.** Write
+        nothing for those shards.
+        """
+        driver = blocking_driver(cursor, self._placeholder)
+        return _run(driver, self._steps_for_all(driver, shards))
+
+    async def admit_all_async(
+        self, cursor: Executable, shards: Iterable[Owned]
+    ) -> dict[Token, FencedOut]:
+        """`admit_all` for the arguments of `admit_async`. It too returns the rejected shards."""
+        driver = await async_driver(cursor, self._placeholder)
+        return await _run_async(driver, self._steps_for_all(driver, shards))
+
+    def _steps_for_all(
+        self, driver: Driver, shards: Iterable[Owned]
+    ) -> _Steps[dict[Token, FencedOut]]:
+        tokens = sorted(set(map(Token.of, shards)), key=lambda t: (t.namespace, t.key, -t.epoch))
         rejected = {}
-        for token in tokens:
-            try:
-                self.admit(cursor, token)
-            except FencedOut as error:
-                rejected[token] = error
+        for batch in batched(tokens, _BATCH_SHARDS, strict=False):
+            if (yield from self._admit_together(driver, batch)):
+                continue
+            for token in batch:
+                try:
+                    yield from self._steps(driver, token)
+                except FencedOut as error:
+                    rejected[token] = error
         return rejected
 
-    def _admit_together(self, driver: CursorDriver | SqlAlchemyDriver, tokens: list[Token]) -> bool:
-        """Return True if all are admitted. Otherwise `admit` finds out why not."""
+    def _admit_together(self, driver: Driver, tokens: Sequence[Token]) -> _Steps[bool]:
+        """Return True if all are admitted. Otherwise `_steps` finds out why not."""
         count, namespaces = len(tokens), {token.namespace for token in tokens}
         if len(namespaces) != 1 or len({token.key for token in tokens}) < count:
             return False
@@ -169,33 +183,20 @@ class SqlFence:
         values: list[str | int] = []
         for token in tokens:
             values += token.namespace, token.key, token.epoch
-        driver.run(Statement(f"{insert} {clause}", tuple(values)))
+        yield Statement(f"{insert} {clause}", tuple(values))
         select = (
             f"SELECT COUNT(*) AS epoch FROM {self._table} WHERE namespace = {{}}"  # noqa: S608 - validated name
             f" AND shard IN ({', '.join(['{}'] * count)})"
-            f" AND epoch = CASE shard {'WHEN {} THEN {} ' * count} END {lock}"
+            # Without the ELSE, PostgreSQL would take asyncpg's epochs for text.
+            f" AND epoch = CASE shard {'WHEN {} THEN {} ' * count} ELSE -epoch - 1 END {lock}"
         )
         arguments: list[str | int] = [*namespaces, *(token.key for token in tokens)]
         for token in tokens:
             arguments += token.key, token.epoch
-        admitted = driver.run(Statement(select, tuple(arguments), is_query=True))
+        admitted = yield Statement(select, tuple(arguments), is_query=True)
         return admitted == count and in_transaction(driver.connection) is True
 
-    async def admit_async(self, cursor: Executable, owned: Owned) -> None:
-        """`admit` for an async cursor, asyncpg connection, `AsyncConnection` or `AsyncSession`."""
-        driver = await async_driver(cursor, self._placeholder)
-        steps = self._steps(driver, Token.of(owned))
-        with suppress(StopIteration):
-            statement = next(steps)
-            while True:
-                try:
-                    result = await driver.run_async(statement)
-                except Exception as error:  # noqa: BLE001 - raised again by the generator
-                    statement = steps.throw(error)
-                else:
-                    statement = steps.send(result)
-
-    def _steps(self, driver: Driver, token: Token) -> _Steps:
+    def _steps(self, driver: Driver, token: Token) -> _Steps[None]:
         shard, epoch = (token.namespace, token.key), token.epoch
         update = Statement(self._update, (epoch, *shard, epoch))
         if self._is_mysql or driver.is_mysql:
@@ -226,7 +227,35 @@ def require_table_name(table: str) -> None:
         raise ValueError(f"table must be an unquoted `name` or `schema.name`, got {table!r}")
 
 
-def _require_transaction(driver: Driver) -> _Steps:
+def _run[T](driver: CursorDriver | SqlAlchemyDriver, steps: _Steps[T]) -> T:
+    try:
+        statement = next(steps)
+        while True:
+            try:
+                result = driver.run(statement)
+            except Exception as error:  # noqa: BLE001 - raised again by the generator
+                statement = steps.throw(error)
+            else:
+                statement = steps.send(result)
+    except StopIteration as done:
+        return cast("T", done.value)
+
+
+async def _run_async[T](driver: Driver, steps: _Steps[T]) -> T:
+    try:
+        statement = next(steps)
+        while True:
+            try:
+                result = await driver.run_async(statement)
+            except Exception as error:  # noqa: BLE001 - raised again by the generator
+                statement = steps.throw(error)
+            else:
+                statement = steps.send(result)
+    except StopIteration as done:
+        return cast("T", done.value)
+
+
+def _require_transaction(driver: Driver) -> _Steps[None]:
     is_open = in_transaction(driver.connection)
     if is_open is None:
         # Outside a transaction, PostgreSQL rejects the first statement and MySQL the second.

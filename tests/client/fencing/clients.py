@@ -53,6 +53,11 @@ class Client:
         admit = self.fence.admit_async if self.is_async else self.fence.admit
         await await_if_needed(admit(self.target, token))
 
+    async def admit_all(self, tokens):
+        """Return the tokens that the fence rejects, with their errors."""
+        admit_all = self.fence.admit_all_async if self.is_async else self.fence.admit_all
+        return await await_if_needed(admit_all(self.target, tokens))
+
 
 @contextlib.asynccontextmanager
 async def open_sqlite(db: Database, autocommit, row_type=None):

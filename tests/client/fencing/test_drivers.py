@@ -10,6 +10,7 @@ database, and `open_client` connects to it with that driver.
 import pytest
 
 from shard_coordinator import FencedOut
+from shard_coordinator.fencing import sql
 from tests.client.fencing.clients import DRIVERS, await_if_needed
 from tests.client.fencing.databases import Database, marks_for
 from tests.client.fencing.examples import token
@@ -37,6 +38,22 @@ async def test_only_lower_epochs_are_rejected(db: Database, open_client):
         await client.execute("COMMIT")
     assert rejected.value.highest == EPOCH + 2
     assert db.execute("SELECT * FROM shard_fence") == [("jobs", KEY, EPOCH + 2)]
+
+
+async def test_a_batch_returns_exactly_the_rejected_shards(db: Database, open_client, monkeypatch):
+    monkeypatch.setattr(sql, "_BATCH_SHARDS", 2)
+    former = token(EPOCH, key=KEY)
+    async with open_client(db, autocommit=False) as client:
+        assert await client.admit_all([]) == {}
+        assert await client.admit_all([token(EPOCH + 1, key=KEY), token(5, key="a")]) == {}
+        rejected = await client.admit_all([former, *(token(6, key=key) for key in "aabc")])
+        await client.execute("COMMIT")
+    assert {shard: error.highest for shard, error in rejected.items()} == {former: EPOCH + 1}
+    stored = dict(db.execute("SELECT shard, epoch FROM shard_fence"))
+    assert stored == {KEY: EPOCH + 1, "a": 6, "b": 6, "c": 6}
+    async with open_client(db, autocommit=True) as client:
+        with pytest.raises(RuntimeError, match="begin a transaction"):
+            await client.admit_all([token(6, key=key) for key in "ab"])
 
 
 async def test_autocommit_needs_an_explicit_transaction(db: Database, open_client):

@@ -21,7 +21,7 @@ from tests.client.fencing.examples import BLOCKS, PAGE, run_example, token
 
 def test_the_page_has_no_untested_block():
     """A new example must be listed here, as a reminder to test it in a module of this folder."""
-    python = {"sql", "async", "conditional", "redis", "objects", "s3", "service"}
+    python = {"sql", "async", "several", "conditional", "redis", "objects", "s3", "service"}
     assert set(BLOCKS) == python | {"postgresql_timeout", "mariadb_timeout"}
     # Each block has two lines of backticks, so this shows that no block lacks a name.
     assert PAGE.count("```") == 2 * len(BLOCKS)
@@ -50,6 +50,19 @@ async def test_the_asyncpg_example_rejects_a_former_owner(db: Database):
         with pytest.raises(TypeError, match=r"Pool.*asyncpg connection"):
             await db.fence.admit_async(pool, token(epoch=7))
     assert db.execute("SELECT state FROM jobs") == [("one",)]
+
+
+@run_on_databases("postgresql")
+async def test_the_examples_for_several_shards_write_nothing_as_a_former_owner(db: Database):
+    page = run_example("several", fence=db.fence)
+    db.admit_and_commit(token(epoch=7, key="b"))
+    shards = [token(epoch=5, key=key) for key in "ba"]
+    async with asyncpg.create_pool(**db.login, min_size=1) as pool:
+        with pytest.raises(FencedOut):
+            await page["save_all_or_none"](pool, shards, "late")
+        assert db.execute("SELECT * FROM jobs") == []
+        assert await page["save_owned"](pool, shards, "done") == {"b"}
+    assert db.execute("SELECT * FROM jobs") == [("a", "done")]
 
 
 @run_on_databases("postgresql")
