@@ -1,7 +1,7 @@
 """`LocalCluster`: an in-process coordinator for tests, with virtual time and fault injection."""
 
 import asyncio
-import importlib
+import importlib.util
 import itertools
 import random
 from collections.abc import Callable, Mapping
@@ -128,7 +128,7 @@ class LocalCluster:
             importlib.import_module("pysyncobj")
             from shard_coordinator.testing.node import LoopClock  # noqa: PLC0415
         except ImportError as error:
-            raise ImportError(f"{error}. LocalCluster {install_advice('server')}") from error
+            raise ImportError(f"{error}. LocalCluster {_import_advice(error)}") from error
         self._clock = LoopClock(self.now)
         await self._boot()
         await self.create_namespace(
@@ -218,9 +218,14 @@ class LocalCluster:
         return WireTransport(self.wire, self.begin)
 
     def executor(
-        self, name: str, *, on_start: ShardCallback, on_stop: ShardCallback, **options: Any
+        self,
+        name: str,
+        *,
+        on_start: ShardCallback | None = None,
+        on_stop: ShardCallback | None = None,
+        **options: Any,
     ) -> Executor:
-        """Create an executor for this cluster. The test must enter it."""
+        """Create an executor for this cluster, with `Executor`'s options. The test enters it."""
         options.setdefault("host", f"host-{name}")
         return Executor(
             self.endpoints,
@@ -400,3 +405,12 @@ class LocalCluster:
 
     def _id_generator(self, name: str) -> Callable[[], str]:
         return lambda: f"{name}-{next(self._ids)}"
+
+
+def _import_advice(error: ImportError) -> str:
+    """The wheel always has the package `coordinator`, so only a module of that name can hide it."""
+    if (error.name or "").partition(".")[0] != "coordinator":
+        return install_advice("server")
+    found = importlib.util.find_spec("coordinator")
+    path = found and (found.origin or found.submodule_search_locations)
+    return f"needs the server's package `coordinator`, which {path} hides. Rename that module."

@@ -42,6 +42,17 @@ async def test_a_killed_executor_runs_nothing_more_and_its_shard_fails_over(kind
     assert log == ["step"]
 
 
+async def test_a_kill_of_an_executor_with_keys_logs_no_error(caplog):
+    async with LocalCluster() as cluster:
+        executor = cluster.executor("a", keys=["k"])
+        executor.task(forever)
+        async with executor:
+            await cluster.until(executor.running)
+            await cluster.kill("a")
+            await cluster.advance(3)
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
+
+
 async def test_a_task_that_was_restarted_is_killed_too():
     runs = []
 

@@ -15,6 +15,8 @@ key. A lease is CONNECTED, then SUSPENDED once a renewal is late, then LOST.
 
 import asyncio
 import contextlib
+import subprocess
+import sys
 import time
 from collections import Counter
 
@@ -394,3 +396,16 @@ async def test_a_request_can_be_cancelled_just_as_the_cluster_goes_down():
         request.cancel()
         await asyncio.wait([request])
         assert request.cancelled()
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("module", ["coordinator.py", "coordinator/__init__.py"])
+def test_the_error_names_a_users_module_that_hides_the_server(tmp_path, module):
+    (tmp_path / module).parent.mkdir(exist_ok=True)
+    (tmp_path / module).write_text("JOBS = []\n")
+    program = "import asyncio, shard_coordinator.testing as t\n"
+    program += "asyncio.run(t.LocalCluster().begin())"
+    result = subprocess.run(
+        [sys.executable, "-c", program], cwd=tmp_path, capture_output=True, text=True, check=False
+    )
+    assert f"which {tmp_path / module} hides. Rename that module." in result.stderr
