@@ -17,7 +17,7 @@ jobs:
       fail-fast: false
       matrix:
         parts:
-          - lint types cover test gate-heavy test-long test-compat test-wheel test-python
+          - lint lint-js types cover test gate-heavy test-long test-compat test-wheel test-python
           - browser docs fuzz test-recipes test-installed
           - slow-client slow-core slow-fleet slow-planted slow-rest
           - slow-system

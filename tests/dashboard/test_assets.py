@@ -1,6 +1,7 @@
 """Static checks of the dashboard's HTML, CSS and JavaScript. tests/browser runs them in Chromium.
 
-The checks search the files with regular expressions. Lower bounds on the number of matches make
+`make lint-js` checks the scripts by themselves. These checks compare them with the page and the
+API, and search the files with regular expressions. Lower bounds on the number of matches make
 sure that a pattern still finds something.
 """
 
@@ -67,42 +68,12 @@ def test_every_file_is_imported_or_loaded_by_the_page() -> None:
     assert imported | loaded == set(FILES) - {"index.html"}
 
 
-def test_every_imported_name_is_exported() -> None:
-    exports = {
-        name: set(re.findall(r"^export (?:const|function|class) (\w+)", text, re.MULTILINE))
-        for name, text in SCRIPTS.items()
-    }
-    for names, module in re.findall(r'import \{([^}]+)\} from "\./([^"]+)"', ALL_SCRIPTS):
-        assert set(names.replace(",", " ").split()) <= exports[module]
-
-
-@pytest.mark.parametrize(
-    "forbidden",
-    [
-        r"\b(inner|outer)HTML\b",
-        r"insertAdjacentHTML|document\.write|DOMParser|createContextualFragment",
-        r"\beval\(|new Function\(|setTimeout\(\s*[\"'`]",
-        r"localStorage|sessionStorage|document\.cookie|indexedDB",
-        r"setAttribute\(\s*[\"']style",
-        r"https?://(?!www\.w3\.org/2000/svg)[a-z0-9]",
-    ],
-)
-def test_scripts_avoid_unsafe_apis(forbidden: str) -> None:
-    assert {name for name, text in SCRIPTS.items() if re.search(forbidden, text)} == set()
-
-
 def test_no_inline_or_external_resources() -> None:
     assert not re.search(r"<style|\sstyle=|\son\w+=|javascript:", PAGE)
     # The page has one script element, and it has no inline code.
     assert re.findall(r"<script[^>]*>(.*?)</script>", PAGE, re.DOTALL) == [""]
     for text in (PAGE, STYLE):
         assert not re.search(r"https?://|//cdn|@import|url\(", text)
-
-
-def test_only_get_requests_are_sent() -> None:
-    # There is a single call of fetch(), and its method defaults to GET.
-    assert ALL_SCRIPTS.count("fetch(") == 1
-    assert "method:" not in ALL_SCRIPTS
 
 
 def test_design_page_lists_every_script() -> None:
