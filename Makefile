@@ -8,7 +8,9 @@ PYTHONHASHSEED ?= $(TEST_SEED)
 SEEDED := env TEST_SEED=$(TEST_SEED) PYTHONHASHSEED=$(PYTHONHASHSEED)
 PYTEST := $(SEEDED) $(BIN)/python -m pytest
 CHECK_VERSION := -c 'import sys; sys.exit(sys.version_info < (3, 14) and "%s is Python %s. Run make with PYTHON=python3.14 or newer, and without an older $(VENV)." % (sys.executable, sys.version.split()[0]))'
-INSTALL := $(BIN)/python $(CHECK_VERSION) && $(BIN)/python -m pip install --quiet --disable-pip-version-check --editable
+PIP := $(BIN)/python $(CHECK_VERSION) && $(BIN)/python -m pip install --quiet --disable-pip-version-check
+INSTALL := $(PIP) --editable
+ALL_EXTRAS := '.[server,cli,asgi]'
 FETCH_NPM := .ci/fetch-npm-file.sh $(VENV)
 # `pip install .` replaces the editable install with a copy, and later edits would then have no effect.
 IMPORTS_A_COPY := $(BIN)/python -I -c 'import importlib.util, os, sys; kit = importlib.util.find_spec("shard_coordinator"); \
@@ -23,7 +25,7 @@ environment = { test -x $(1)/bin/uv || { $(PYTHON) -m venv $(1) && $(1)/bin/pyth
 unexport PYTHONDONTWRITEBYTECODE
 
 .DEFAULT_GOAL := help
-.PHONY: help setup setup-extras demo cluster smoke test test-long test-slow test-all test-compat test-wheel test-python test-installed test-recipes lint types format browser docs bench fuzz lock audit cover rewrite
+.PHONY: help setup setup-extras demo cluster smoke test test-long test-slow test-all test-compat test-wheel test-python test-installed test-recipes lint lint-js types format browser docs bench fuzz lock audit cover rewrite
 
 help: ## show this help
 	@awk -F ':.*## ' '/^[a-z%-]+:.*## /{printf "  make %-14s %s\n", $$1, $$2}' $(MAKEFILE_LIST)
@@ -37,11 +39,11 @@ $(BIN)/python:
 
 $(VENV)/.done: pyproject.toml | $(BIN)/python
 	@echo "Installing the development packages into $(VENV)" >&2
-	@$(INSTALL) '.[server,cli,dev]'
+	@$(INSTALL) $(ALL_EXTRAS) --group dev
 	@touch $@
 
 setup-extras: setup ## also install the solver and the fuzzers, whose tests are otherwise skipped
-	@$(INSTALL) '.[bench,fuzz]'
+	@$(PIP) --group bench --group fuzz
 
 $(BIN)/shard-coordinator: | $(BIN)/python
 	@echo "Installing the server and shardctl into $(VENV)" >&2
@@ -77,7 +79,7 @@ gate-%: setup ## run a stage of .ci/run: heavy, ownership, growth, databases, pr
 
 # A part of `test-all` is a target, or the slow tests of one folder. It leaves a file when it passes.
 SLOW_FOLDERS := client core fleet planted system
-PARTS ?= lint types cover test gate-heavy test-long test-compat test-wheel test-python browser docs fuzz \
+PARTS ?= lint lint-js types cover test gate-heavy test-long test-compat test-wheel test-python browser docs fuzz \
   test-recipes test-installed $(addprefix slow-,$(SLOW_FOLDERS) rest)
 PASSED := build/passed/$(shell { git rev-parse HEAD && git diff HEAD; } 2>/dev/null | cksum | cut -d ' ' -f 1)
 
@@ -112,7 +114,7 @@ test-wheel: setup ## install and run the wheel with the lowest and highest allow
 
 test-python: FOLDER = build/python$(shell $(PYTHON) -c 'import sysconfig; print(sysconfig.get_python_version())')
 test-python: ## run the kit's quick and heavy tests on another Python (PYTHON=python3.15; ARGS="-m 'not slow'" adds the long ones)
-	@$(call environment,$(FOLDER)) '.[server,cli,dev]'
+	@$(call environment,$(FOLDER)) $(ALL_EXTRAS) --group dev
 	@$(FOLDER)/bin/python -m pytest -o 'testpaths=tests/client tests/asgi' -m "not slow and not long" --numprocesses auto --dist loadfile $(ARGS)
 
 test-installed: setup ## run the deployments under systemd, Docker and Podman (needs root, debootstrap, systemd-container and micromamba)
@@ -122,15 +124,19 @@ test-installed: setup ## run the deployments under systemd, Docker and Podman (n
 # Status 5 means that ARGS selected no test.
 CHAINLIT_TESTS := $(foreach name,keeps_its_count breaks_without_the_middleware,'tests/recipes/test_frameworks.py::test_a_session_$(name)[Chainlit]')
 test-recipes: ## run docs/web/recipes.md with the real libraries and their clients (needs chromium)
-	@$(call environment,build/recipes) '.[server,cli,dev,recipes]'
+	@$(call environment,build/recipes) $(ALL_EXTRAS) --group dev --group recipes
 	@for file in tests/recipes/older/*.txt; do build/recipes/bin/uv pip install --quiet --python build/recipes \
 	  --target build/recipes/older/$$(basename $$file .txt) --requirement $$file || exit 1; done
-	@$(call environment,build/chainlit) '.[server,cli,dev,browser]' chainlit 'opentelemetry-sdk<1.46'
+	@$(call environment,build/chainlit) $(ALL_EXTRAS) --group dev --group browser chainlit 'opentelemetry-sdk<1.46'
 	@build/recipes/bin/python -m pytest tests/recipes $(addprefix --deselect=,$(CHAINLIT_TESTS)) $(ARGS) || test $$? = 5
 	@build/chainlit/bin/python -m pytest $(CHAINLIT_TESTS) $(ARGS) || test $$? = 5
 
 lint: setup ## check lint rules and formatting with ruff
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check .
+
+lint-js: ## check the dashboard's JavaScript with ESLint (needs npm)
+	@npm ci --silent --no-audit --no-fund --ignore-scripts --prefix tests/dashboard
+	@tests/dashboard/node_modules/.bin/eslint --config tests/dashboard/eslint.config.mjs coordinator/dashboard/assets
 
 types: setup ## check types with mypy, and the import rules between layers
 	@$(BIN)/mypy && $(BIN)/lint-imports
@@ -139,30 +145,30 @@ format: setup ## format the code and apply ruff's fixes
 	@$(BIN)/ruff check --fix-only --quiet . ; $(BIN)/ruff format .
 
 browser: setup ## test the dashboard, cookies and CORS, and write screenshots/ (needs chromium; accessibility checks need npm)
-	@$(INSTALL) '.[browser]'
+	@$(PIP) --group browser
 	@$(FETCH_NPM) axe-core@4.14.2 axe.min.js || echo "npm could not fetch axe-core, so accessibility is not checked." >&2
 	@$(PYTEST) tests/browser --screenshots screenshots $$(test -e $(VENV)/package/axe.min.js && echo --axe $(VENV)/package/axe.min.js) $(ARGS)
 
 docs: setup ## build the manual as a searchable site in build/site (ARGS=serve shows it; diagrams need npm)
-	@$(INSTALL) '.[docs]'
+	@$(PIP) --group docs
 	@$(FETCH_NPM) @mermaid-js/tiny@12.4.0 dist/mermaid.tiny.js || echo "npm could not fetch Mermaid, so diagrams are shown as text." >&2
 	@NO_MKDOCS_2_WARNING=1 $(BIN)/mkdocs $(or $(ARGS),build) --config-file docs/site/mkdocs.yml
 
 bench: setup ## run the benchmarks (two to three hours) and update bench/README.md (ARGS=--quick: small sizes)
-	@$(INSTALL) '.[bench]'
+	@$(PIP) --group bench
 	@$(BIN)/python -m bench all $(ARGS)
 
 fuzz: setup ## run coverage-guided fuzzing for five minutes (ARGS="--seconds N --only NAME --json")
-	@$(INSTALL) '.[fuzz]'
+	@$(PIP) --group fuzz
 	@$(BIN)/python -m tests.fuzz $(ARGS)
 
 lock: setup ## write the server's pinned dependencies and their hashes to configs/requirements.lock
-	@$(INSTALL) '.[audit]'
+	@$(PIP) --group audit
 	@$(BIN)/uv pip compile --quiet --no-header --universal --generate-hashes --python-version 3.14 --index-url https://pypi.org/simple \
 	  --extra server --extra cli --output-file configs/requirements.lock pyproject.toml $(ARGS)
 
 audit: setup ## run security lint rules, and check the lock file against pyproject.toml and known vulnerabilities (uses pypi.org)
-	@$(INSTALL) '.[audit]'
+	@$(PIP) --group audit
 	@$(BIN)/ruff check . # includes the security rules (S)
 	@$(BIN)/python -m tests.supply check
 	@$(BIN)/pip-audit --strict --require-hashes --disable-pip --requirement configs/requirements.lock $(ARGS)

@@ -123,7 +123,7 @@ async def measure(root: Path, rounds: int, duration_s: float) -> Result:
     systems = {"Coordinator": running_coordinator}
     etcd_note = ETCD.caption_note()
     if find_spec("grpc") is None:
-        etcd_note = "etcd is skipped: install grpcio (`pip install '.[bench]'`)."
+        etcd_note = "etcd is skipped: install grpcio (`pip install --group bench`)."
     elif ETCD.is_installed:
         systems[etcd_grpc.COLUMN] = running_etcd
     notes = [etcd_note, REDIS.caption_note()]

@@ -166,7 +166,7 @@ async def measure(root: Path, rounds: int, duration_s: float) -> Result:
     systems = {"Coordinator": running_coordinator}
     if ETCD.is_installed:
         if find_spec("grpc") is None:
-            etcd_note += " gRPC is skipped: install grpcio (`pip install '.[bench]'`)."
+            etcd_note += " gRPC is skipped: install grpcio (`pip install --group bench`)."
         else:
             systems[etcd_grpc.COLUMN] = running_etcd_grpc
         systems[etcd.COLUMN] = running_etcd_gateway

@@ -21,14 +21,12 @@ from tests.packages import install
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600)]
 
-EXTRAS = ("server", "asgi", "cli")  # the others are for the project's own development
-
 
 @pytest.fixture(scope="module")
 def environ(tmp_path_factory):
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    lines = project["dependencies"] + [line for extra in EXTRAS for line in extras[extra]]
+    lines = project["dependencies"] + [line for extra in extras.values() for line in extra]
     folder = install(tmp_path_factory.mktemp("lowest"), "--resolution=lowest-direct", *lines)
     installed = {canonicalize_name(one.name): one.version for one in distributions(path=[folder])}
     lowest = {}
@@ -69,7 +67,7 @@ def test_the_tests_pass_with_the_lowest_versions(environ, tests):
 
 
 def test_the_lowest_versions_admit_the_libraries_of_the_recipes():
-    extras = [f"--extra={extra}" for extra in (*EXTRAS, "recipes")]
+    extras = ["--all-extras", "--group=recipes"]
     command = [sys.executable, "-m", "uv", "pip", "compile", "--python", sys.executable, *extras]
     result = subprocess.run(
         [*command, "pyproject.toml"], cwd=ROOT, capture_output=True, text=True, check=False

@@ -78,7 +78,7 @@ def main(argv: Sequence[str]) -> int:
     if args.spread and not args.solver_seconds:
         parser.error("--spread needs the solver: --solver-seconds must be above 0")
     if uses_solver and args.solver_seconds and not solver.is_installed():
-        parser.error("OR-tools is missing: pip install '.[bench]', or pass --solver-seconds 0")
+        parser.error("OR-tools is missing: pip install --group bench, or pass --solver-seconds 0")
     try:
         load_snapshots = read_snapshots(args.data)
     except (OSError, BadFile, ValueError) as error:

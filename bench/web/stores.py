@@ -122,4 +122,4 @@ def _require_redis() -> None:
     if not REDIS.is_installed:
         raise RuntimeError(f"{REDIS.name} is missing; install it (Debian: {REDIS.debian_package})")
     if not HIREDIS_AVAILABLE:
-        raise RuntimeError("Redis's client is slower without hiredis; install the `bench` extra")
+        raise RuntimeError("Redis's client is slower without hiredis; pip install --group bench")

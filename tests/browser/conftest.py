@@ -1,6 +1,6 @@
 """Fixtures for the tests that open the dashboard in a real browser.
 
-The tests are skipped without Chromium or Playwright (the `browser` extra). A `Tab` wraps a
+The tests are skipped without Chromium or Playwright (the `browser` group). A `Tab` wraps a
 Playwright page and collects its console errors.
 """
 
@@ -36,7 +36,7 @@ def chromium_path() -> str:
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def browser(chromium_path: str) -> AsyncIterator[Any]:
     playwright = pytest.importorskip(
-        "playwright.async_api", reason="Playwright is not installed (pip install '.[browser]')"
+        "playwright.async_api", reason="Playwright is not installed (pip install --group browser)"
     )
     async with playwright.async_playwright() as driver:
         chromium = await driver.chromium.launch(

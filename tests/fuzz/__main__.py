@@ -1,7 +1,7 @@
 """Fuzzes the decoders that tests/hostile/README.md lists.
 
 `python -m tests.fuzz --seconds 300 [--json]`. Coverage-guided with atheris (`pip install
-'shard-coordinator[fuzz]'`). Targets run in turn, each in its own process. Exit status: 0 if
+--group fuzz`). Targets run in turn, each in its own process. Exit status: 0 if
 nothing is found, 1 if an input fails (it is saved and printed), 2 if atheris is missing.
 
 A *target* is one decoder, and `edges` counts the branches of the code that its inputs reached.
@@ -103,7 +103,7 @@ def main() -> int:
     if importlib.util.find_spec("atheris") is None:
         sys.stderr.write(
             "tests.fuzz needs atheris, which this Python does not have: pip install"
-            " 'shard-coordinator[fuzz]' (Linux on x86-64). The tests fuzz the same targets"
+            " --group fuzz (Linux on x86-64). The tests fuzz the same targets"
             " without it: pytest tests/consensus/test_fuzz.py tests/hostile/test_decoders.py\n"
         )
         return 2

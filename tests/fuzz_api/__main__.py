@@ -148,7 +148,7 @@ def main() -> int:
     parser.add_argument("--keep", type=Path, help="keep logs in this directory")
     arguments = parser.parse_args()
     if importlib.util.find_spec("schemathesis") is None:
-        sys.stderr.write("schemathesis is missing; run pip install '.[fuzz]' in the checkout\n")
+        sys.stderr.write("schemathesis is missing; run pip install --group fuzz in the checkout\n")
         return 2
     with tempfile.TemporaryDirectory() as scratch:
         folder = arguments.keep or Path(scratch)
