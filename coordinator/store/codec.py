@@ -341,6 +341,7 @@ _PARTS: Final[dict[str, Any]] = {
     "failure_marks": list[tuple[str, FailureMark]],
     "clean_stops": list[tuple[str, int]],
     "park_ends": list[tuple[str, int]],
+    "park_authors": list[tuple[str, str]],
     "never_started": list[tuple[str, int]],
     "wakes": list[tuple[str, Wake]],
     "doubted": int,
@@ -362,6 +363,7 @@ _TABLE_LOADERS: Final[dict[str, Callable[[NamespaceState, Any], None]]] = {
     "failure_marks": lambda namespace, rows: namespace.failure_marks.update(rows),
     "clean_stops": NamespaceState.load_clean_stops,
     "park_ends": lambda namespace, rows: namespace.park_ends.update(rows),
+    "park_authors": lambda namespace, rows: namespace.park_authors.update(rows),
     "never_started": lambda namespace, rows: namespace.never_started.epochs.update(rows),
     "wakes": NamespaceState.load_wakes,
     "doubted": lambda namespace, revision: setattr(namespace.wakes, "doubted_revision", revision),
@@ -437,6 +439,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("failure_marks", _drain_rows(namespace.failure_marks))
         yield from _lazy_parts("clean_stops", iter(namespace.clean_stops.items()))
         yield from _lazy_parts("park_ends", iter(namespace.park_ends.items()))
+        yield from _lazy_parts("park_authors", iter(namespace.park_authors.items()))
         yield from _lazy_parts("never_started", iter(namespace.never_started.items()))
         yield from _lazy_parts("wakes", iter(namespace.wakes))
         if namespace.doubted_revision:

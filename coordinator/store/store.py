@@ -243,6 +243,11 @@ class ReplicatedStore:
         """Put the format in force that every member must read."""
         await self._use_format(self._machine.formats.base)
 
+    async def use_format_if_readable(self, number: int) -> None:
+        """Put a format in force that changes what rules record, unless a member cannot read it."""
+        if number <= self.consensus.format_for_all:
+            await self._use_format(number)
+
     async def _use_format(self, number: int) -> None:
         if number > self.state.format:
             payload = self._machine.formats.encode(digest_marker(""), number)

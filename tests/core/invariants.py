@@ -71,8 +71,8 @@ def namespace_violations(namespace: NamespaceState) -> list[str]:
     )
     errors.extend(_wake_violations(namespace))
     errors.extend(
-        f"shard {key!r} has an expiry, but no operator's park"
-        for key in namespace.park_ends
+        f"shard {key!r} has an expiry or an author, but no operator's park"
+        for key in (*namespace.park_ends, *namespace.park_authors)
         if key not in namespace.shards or namespace.shards[key].fate is not Fate.PARKED
     )
     if info.lease_bound_s < info.policy.lease_ttl_s:

@@ -36,6 +36,6 @@ NAMESPACE: Final = (
 PLAN: Final = "by urgent"
 SHARD: Final = (
     "key state health failures running_s oldest_job_s child_error last_error executor host epoch"
-    " next load memory pool pinned pinned_until pin_reason parked parked_until strikes retiring"
-    " temporary overdue waiting cooldown_left_s reserved previous since why next_why"
+    " next load memory pool pinned pinned_until pin_reason parked parked_by parked_until strikes"
+    " retiring temporary overdue waiting cooldown_left_s reserved previous since why next_why"
 )

@@ -215,6 +215,7 @@ SHARDS: Final = TableLayout(
         field_column("why", wide=True),
         Column("LAST-ERROR", _last_error, needs="last_error child_error"),
         Column("PARKED-UNTIL", lambda row: row.get("parked_until"), needs="parked_until"),
+        Column("PARKED-BY", lambda row: row.get("parked_by"), needs="parked_by"),
     ),
 )
 DRAINS: Final = TableLayout(
@@ -256,6 +257,7 @@ EVENTS: Final = TableLayout(
         field_column("epoch", wide=True),
         field_column("id", wide=True),
         field_column("undoes", wide=True),
+        Column("UNTIL", lambda row: row.get("until"), needs="until"),
     ),
 )
 SHARES: Final = TableLayout(

@@ -66,3 +66,5 @@ class ClusterView(Struct, frozen=True):
     """Trouble that this node has had for a minute, such as slow commits or failing requests."""
     notices: list[str] = []
     """What may become a fault: an expiring certificate, a lagging follower."""
+    rejected_clients: list[str] = []
+    """Those of `config_faults` that only say that a client has used a revoked or expired token."""

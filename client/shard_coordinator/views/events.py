@@ -23,6 +23,7 @@ class EventView(Struct, frozen=True):
     can_undo: bool = False
     """Whether undo is supported. It still fails if the state has changed since."""
     zone: str | None = None  #: The drained or cordoned zone.
+    until: str | None = None  #: When the park, pin, drain, cordon or pause that it began expires.
 
 
 class EventsPage(Struct, frozen=True):

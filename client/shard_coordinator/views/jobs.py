@@ -8,8 +8,8 @@ class JobView(Struct, frozen=True):
 
     name: str  #: The job's name.
     next_run: str
-    """The next due time. It is in the past while that run is under way or is retried, and in the
-    year 9999 if the job is off."""
+    """The next due time. It can be in the past while that run is late, under way or retried. It
+    is in the year 9999 if the job is off or the shard is parked."""
     last_run: str | None = None  #: When its last successful run began.
     last_due: str | None = None  #: When that run was due.
     duration_s: float | None = None  #: How long that run took.

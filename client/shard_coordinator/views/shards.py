@@ -102,6 +102,8 @@ class ShardView(Struct, frozen=True):
     """How long its task has run since the last of its `failures`; null without any."""
     # Every node sets this.
     parked_until: str | None = None  #: When the park expires; null if it does not.
+    parked_by: str | None = None
+    """Who parked it: an operator, or `coordinator`. Null if it is not parked, or if unknown."""
 
 
 class ShardsPage(Struct, frozen=True):

@@ -38,6 +38,7 @@ from coordinator.core.messages import COORDINATOR
 from coordinator.core.model.events import Event, EventKind, position_at, revision_of
 from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.failures import shown_note
+from coordinator.core.rules.expiry import EXPIRED
 from coordinator.core.rules.handoffs import ABORTED_BY_LEADER
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.watches import EVENTS
@@ -59,7 +60,14 @@ _BY_KIND: Final = Parameter(
     pattern="({0})(,({0}))*".format("|".join(EventKind)),
     pattern_error=f"is not one of {', '.join(EventKind)}",
 )
-_ACTIONS_ONLY: Final = Parameter("orders", "Return only operator actions.", "boolean")
+_ACTIONS_ONLY: Final = Parameter("orders", "Return only operator actions and expiries.", "boolean")
+_EXPIRING: Final = (
+    EventKind.SHARD_UNPARKED,
+    EventKind.SHARD_UNPINNED,
+    EventKind.DRAIN_ENDED,
+    EventKind.CORDON_ENDED,
+    EventKind.BALANCER_RESUMED,
+)
 _BEFORE: Final = Parameter(
     "before",
     "Return only events with a smaller `id`. Use it to read older pages.",
@@ -203,6 +211,8 @@ def _is_operator_action(event: Event) -> bool:
         EventKind.CORDON_STARTED,
         EventKind.CORDON_ENDED,
     )
+    if event.cause == EXPIRED and event.kind in _EXPIRING:  # an operator has set that time
+        return True
     return event.by != "" and not (may_be_automatic and event.by == COORDINATOR)
 
 
@@ -291,6 +301,7 @@ def event_view(event: Event) -> EventView:
         count=event.count,
         undoes=event.undoes or None,
         can_undo=event.former is not None,
+        until=None if event.until_ms is None else timestamp(event.until_ms),
     )
 
 

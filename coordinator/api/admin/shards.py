@@ -24,6 +24,7 @@ from coordinator.api.http import page_tokens
 from coordinator.api.http.problems import ApiError, invalid
 from coordinator.api.http.query import optional_instant_ms
 from coordinator.api.schemas.shards import ShardsResponse, ShardView
+from coordinator.core.messages import COORDINATOR
 from coordinator.core.model.ownership_history import OwnerAtTime
 from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.queries.explain import explain
@@ -150,6 +151,7 @@ def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) 
         pin_reason=shard.pin_note,
         parked=shown_note(shard.note) if shard.fate is Fate.PARKED else None,
         parked_until=_optional_timestamp(namespace.park_ends.get(shard.key)),
+        parked_by=COORDINATOR if shard.is_auto_parked else namespace.park_authors.get(shard.key),
         strikes=[
             Strike(kind=strike.kind, executor=strike.executor, at=timestamp(strike.at_ms))
             for strike in shard.strikes

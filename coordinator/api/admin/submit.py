@@ -18,11 +18,13 @@ from coordinator.core.commands import (
     Entry,
     Once,
     Outcome,
+    ParkShard,
     Reason,
     Refused,
     StartCordon,
     StartDrain,
 )
+from coordinator.core.model.formats import ACTION_DETAILS_FORMAT
 from shard_coordinator.views import RoomView
 
 _QUOTA_ADVICE: Final[dict[type, str]] = {
@@ -117,6 +119,8 @@ async def submit_command(
             msgspec.structs.replace(result, **await preview()) if preview else result
         )
     else:
+        if isinstance(command, ParkShard) or getattr(command, "until_ms", None) is not None:
+            await ctx.app.store.use_format_if_readable(ACTION_DETAILS_FORMAT)
         outcome = await (execute or ctx.app.store.execute)(entry)
         pending = respond(require_applied(command, outcome))
         try:

@@ -28,7 +28,7 @@ class ParkRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
 
     reason: Reason = ""
     expires_in_s: Lifetime | None = None
-    """Only for a park: end it after this many seconds. A repeated park replaces the expiry."""
+    """Only for a park: end it after this many seconds. A repeat replaces reason and expiry."""
     create: bool = False
     """Only for a park, in an open namespace: create a missing key, as a temporary shard."""
 

@@ -14,7 +14,7 @@ from operator import attrgetter
 from typing import Final
 
 from coordinator.core.model.actions import UndoState
-from coordinator.core.model.formats import since_format
+from coordinator.core.model.formats import ACTION_DETAILS_FORMAT, since_format
 
 EVENTS_MAX: Final = 4096
 """A namespace keeps this many routine events, and as many other events: about 3 MB together. A
@@ -171,6 +171,8 @@ class Event:
     """The id of the event that this action undid, or 0."""
     former: UndoState | None = None
     """What the action replaced. None if it cannot be undone."""
+    until_ms: int | None = field(default=None, metadata=since_format(ACTION_DETAILS_FORMAT))
+    """When the action that this event began expires."""
 
 
 class EventRing:

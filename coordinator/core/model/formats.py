@@ -29,6 +29,8 @@ PLACED_FORMAT: Final = 9
 """Lets a lookup create and assign a shard in one entry."""
 WAKES_FORMAT: Final = 10
 """Records unconfirmed ends, wakes, and which failing shards have never started."""
+ACTION_DETAILS_FORMAT: Final = 10
+"""Records who parked a shard, the expiry in an action's event, and a repeated action's reason."""
 
 
 def since_format(number: int) -> dict[str, int]:

@@ -78,7 +78,7 @@ def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
     existing = txn.base.drains.get(target)
     if existing is not None:
         if command.replaces_expiry and existing.until_ms != command.until_ms:
-            txn.drains[target] = replace(existing, until_ms=command.until_ms)
+            txn.drains[target] = _repeated(txn, existing, command)
             former = UndoState(drain=existing)
             _emit_target_event(txn, EventKind.DRAIN_STARTED, command, former, detail=existing.id)
         return Applied(resource=existing.id)
@@ -99,6 +99,15 @@ def start_drain(txn: Transaction, command: StartDrain) -> Outcome:
     )
     begin_drain(txn, command, drain)
     return Applied(resource=command.id, created=True)
+
+
+def _repeated[Action: (Drain, Cordon)](
+    txn: Transaction, existing: Action, command: StartDrain | StartCordon
+) -> Action:
+    """The action with its new expiry, and the reason and author of that."""
+    if txn.records_details and command.reason:
+        return replace(existing, until_ms=command.until_ms, reason=command.reason, by=command.by)
+    return replace(existing, until_ms=command.until_ms)
 
 
 def begin_drain(txn: Transaction, command: StartDrain, drain: Drain) -> None:
@@ -127,12 +136,12 @@ def end_drain(txn: Transaction, command: EndDrain) -> Outcome:
 
 
 def start_cordon(txn: Transaction, command: StartCordon) -> Outcome:
-    """Cordon the target. Of an existing cordon, only the expiry can change."""
+    """Cordon the target. An existing cordon changes only if it gets another expiry."""
     target = (command.kind, command.target)
     existing = txn.base.cordons.get(target)
     if existing is not None:
         if command.replaces_expiry and existing.until_ms != command.until_ms:
-            txn.cordons[target] = replace(existing, until_ms=command.until_ms)
+            txn.cordons[target] = _repeated(txn, existing, command)
             _emit_target_event(txn, EventKind.CORDON_STARTED, command, UndoState(cordon=existing))
         return Applied(resource=command.target)
     refusal = _check_target(txn, command.kind, command.target)
@@ -180,6 +189,7 @@ def pause(txn: Transaction, command: PauseBalancer) -> Outcome:
             by=command.by,
             reason=command.reason,
             former=UndoState(pause=info.pause),
+            until_ms=command.until_ms,
         )
     return Applied(resource=info.name)
 
@@ -217,6 +227,7 @@ def _emit_target_event(
         detail=detail,
         count=owned_on(txn, (command.kind, command.target)),
         former=former,
+        until_ms=command.until_ms if isinstance(command, StartDrain | StartCordon) else None,
     )
 
 

@@ -20,7 +20,7 @@ from coordinator.core.state.transaction import Transaction
 def park(txn: Transaction, command: ParkShard) -> Outcome:
     """Remove a shard from routing and tell its owner to stop it.
 
-    Of an operator's existing park, only the expiry can change.
+    A repeat replaces the expiry of an operator's park, and its reason if it gives one.
     """
     key = command.key
     is_created = txn.shard(key) is None and (command.creates or txn.wake(key) is not None)
@@ -42,10 +42,18 @@ def park(txn: Transaction, command: ParkShard) -> Outcome:
             txn.free(shard.replace(fate=Fate.PARKED), Cause.OPERATOR)
         else:
             release_for(txn, shard, Fate.PARKED)
-    elif not shard.is_auto_parked and _end_ms(txn, key) != command.until_ms:
-        former = UndoState(note=shard.note, until_ms=_end_ms(txn, key), was_parked=True)
-        _record_park(txn, shard, command, former)
+    elif not shard.is_auto_parked:
+        _repeat_park(txn, shard, command)
     return Applied(resource=key, created=is_created)
+
+
+def _repeat_park(txn: Transaction, shard: Shard, command: ParkShard) -> None:
+    former = UndoState(note=shard.note, until_ms=_end_ms(txn, shard.key), was_parked=True)
+    has_new_note = txn.records_details and command.note not in ("", shard.note)
+    if has_new_note:
+        txn.put(shard.replace(note=command.note))
+    if has_new_note or former.until_ms != command.until_ms:
+        _record_park(txn, shard, command, former)
 
 
 def _end_ms(txn: Transaction, key: str) -> int | None:
@@ -54,6 +62,8 @@ def _end_ms(txn: Transaction, key: str) -> int | None:
 
 def _record_park(txn: Transaction, shard: Shard, command: ParkShard, former: UndoState) -> None:
     txn.park_ends[shard.key] = command.until_ms
+    if txn.records_details and command.by:
+        txn.park_authors[shard.key] = command.by
     txn.emit(
         EventKind.SHARD_PARKED,
         command.at_ms,
@@ -62,6 +72,7 @@ def _record_park(txn: Transaction, shard: Shard, command: ParkShard, former: Und
         by=command.by,
         reason=command.note,
         former=former,
+        until_ms=command.until_ms,
     )
 
 

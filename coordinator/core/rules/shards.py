@@ -135,6 +135,7 @@ def set_pin(txn: Transaction, shard: Shard, command: PinShard) -> Outcome:
             by=command.by,
             reason=command.note,
             former=_pin_undo_state(shard),
+            until_ms=command.until_ms,
         )
     return Applied(resource=command.key)
 

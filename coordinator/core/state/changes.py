@@ -40,6 +40,7 @@ class ChangeSet:
     park_ends: dict[str, int | None] = field(default_factory=dict)
     wakes: dict[str, Wake | None] = field(default_factory=dict)
     never_started: dict[str, int | None] = field(default_factory=dict)
+    park_authors: dict[str, str] = field(default_factory=dict)
     drained: dict[str, DrainedShard] = field(default_factory=dict)
     failure_marks: dict[str, FailureMark | None] = field(default_factory=dict)
     info: Namespace | None = None
@@ -60,6 +61,7 @@ class ChangeSet:
             or self.clean_stops
             or self.clears_clean_stops
             or self.park_ends
+            or self.park_authors
             or self.wakes
             or self.drained
             or self.failure_marks

@@ -78,6 +78,7 @@ class NamespaceImage:
     failure_marks: Mapping[str, FailureMark] = field(default_factory=dict)
     clean_stops: Mapping[str, int] = field(default_factory=dict)
     park_ends: Mapping[str, int] = field(default_factory=dict)
+    park_authors: Mapping[str, str] = field(default_factory=dict)
     never_started: Mapping[str, int] = field(default_factory=dict)
     wakes: Iterable[tuple[str, Wake]] = ()
     doubted_revision: int = 0
@@ -117,6 +118,7 @@ class NamespaceState:
         "memory",
         "misplaced",
         "never_started",
+        "park_authors",
         "park_ends",
         "pinned",
         "placeable",
@@ -165,6 +167,8 @@ class NamespaceState:
         """The expiry times of the pins that have one, by key."""
         self.park_ends: dict[str, int] = {}
         """The expiry times of the parks that have one, by key."""
+        self.park_authors: dict[str, str] = {}
+        """The operators who have parked shards, by key. An imported park has none."""
         self.temporary: dict[str, None] = {}
         """Keys of the shards that can time out, because a lookup and no operator created them."""
         self.clean_stops = CleanStops()
@@ -374,6 +378,7 @@ class NamespaceState:
             self.failure_marks,
             self.clean_stops.epochs,
             self.park_ends,
+            self.park_authors,
             self.never_started.epochs,
             *self.wakes.by_key.parts,
             *flat,
@@ -406,7 +411,7 @@ class NamespaceState:
             self.wakes.follow_shards(changes, revision, self.shards, self.jobs, stops)
         rows = self._commit_shards(changes)
         self._commit_past_runs(changes, rows, revision)
-        self._commit_park_ends(changes.park_ends, rows)
+        self._commit_parks(changes, rows)
         affected = changed_keys(rows)
         self.assignment_log.add(revision, affected)
         changed_executors = dict.fromkeys(changes.executors)
@@ -437,11 +442,13 @@ class NamespaceState:
             self.never_started.epochs.clear()
             self.wakes.doubt_clean_stops(revision)
 
-    def _commit_park_ends(self, changed: Mapping[str, int | None], rows: list[ShardChange]) -> None:
-        merge(self.park_ends, changed)
-        for key, _, new in rows if self.park_ends else ():
+    def _commit_parks(self, changes: ChangeSet, rows: list[ShardChange]) -> None:
+        merge(self.park_ends, changes.park_ends)
+        self.park_authors.update(changes.park_authors)
+        for key, _, new in rows if self.park_ends or self.park_authors else ():
             if new is None or new.marks.fate is not Fate.PARKED:
                 self.park_ends.pop(key, None)
+                self.park_authors.pop(key, None)
 
     def _commit_closed(self, changes: ChangeSet) -> None:
         if changes.clears_closed:
@@ -640,6 +647,7 @@ class NamespaceState:
             failure_marks=self.failure_marks.copy(),
             clean_stops=self.clean_stops.epochs.copy(),
             park_ends=self.park_ends.copy(),
+            park_authors=self.park_authors.copy(),
             never_started=self.never_started.epochs.copy(),
             wakes=wakes,
             doubted_revision=self.wakes.doubted_revision,
@@ -669,6 +677,7 @@ class NamespaceState:
         state.drained.update(image.drained)
         state.failure_marks.update(image.failure_marks)
         state.park_ends.update(image.park_ends)
+        state.park_authors.update(image.park_authors)
         state.never_started.epochs.update(image.never_started)
         state.load_wakes(image.wakes)
         state.wakes.doubted_revision = image.doubted_revision

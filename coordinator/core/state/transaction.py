@@ -33,6 +33,8 @@ class Transaction(ChangeSet):
     next_epoch: int
     undoes: int = 0
     """The id of the event being undone, or 0."""
+    records_details: bool = False
+    """Whether `ACTION_DETAILS_FORMAT` is in force. Older entries replay without its effects."""
     loads: SavedLoads | None = None
     """A checkpoint update. It is committed alone and takes no revision, since clients never see
     it."""
@@ -145,6 +147,7 @@ class Transaction(ChangeSet):
         detail: str = "",
         count: int = 1,
         former: UndoState | None = None,
+        until_ms: int | None = None,
     ) -> None:
         """Add an event. Pass `former` to make the action undoable."""
         self.events.append(
@@ -164,6 +167,7 @@ class Transaction(ChangeSet):
                 count=count,
                 undoes=0 if former is None else self.undoes,
                 former=former,
+                until_ms=until_ms if self.records_details else None,
             )
         )
 

@@ -7,9 +7,10 @@ import pytest
 from coordinator.core import commands
 from coordinator.core.commands import Reason
 from coordinator.core.model.events import EventKind
+from coordinator.core.model.formats import ACTION_DETAILS_FORMAT
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Fate, ShardState
-from coordinator.core.model.types import NamespaceKind
+from coordinator.core.model.types import NamespaceKind, TargetKind
 from coordinator.core.moves.decisions.deadlines import plan_action_expiry
 from coordinator.core.state.routing import changes_after
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot
@@ -172,3 +173,43 @@ def test_only_a_park_with_options_needs_format_9(options):
     assert FORMATS.decode(FORMATS.encode(park(), 8))[0] == 1
     with pytest.raises(NotReadableYetError, match="needs format 9"):
         FORMATS.encode(park(**options), 8)
+
+
+@pytest.mark.parametrize("until_ms", [None, END_MS])
+def test_a_repeated_park_replaces_the_reason_and_the_author_until_it_is_undone(state, until_ms):
+    state.format = ACTION_DETAILS_FORMAT
+    apply_ok(state, park())
+    apply_ok(state, replace(park(until_ms=until_ms), note="audit", by="eve"))
+    assert (shard_record(state, "0").note, last_event(state).until_ms) == ("audit", until_ms)
+    restored = decode_snapshot(encode_snapshot(state.image()))
+    assert namespace_of(restored).park_authors == {"0": "eve"}
+    assert last_event(restored).until_ms == until_ms
+    apply_ok(state, undo_last(state))
+    assert (shard_record(state, "0").note, ends(state)) == ("why", {})
+    apply_ok(state, replace(park(until_ms=END_MS), note=""))
+    assert shard_record(state, "0").note == "why"
+    apply_ok(state, commands.UnparkShard(namespace=NS, key="0"))
+    assert namespace_of(state).park_authors == {}
+
+
+@pytest.mark.parametrize("has_details", [False, True])
+def test_only_the_new_format_changes_what_a_repeated_action_records(state, has_details):
+    state.format = ACTION_DETAILS_FORMAT - (not has_details)
+    target = {"namespace": NS, "kind": TargetKind.HOST, "target": "h", "at_ms": AT_MS}
+    drain = commands.StartDrain(**target, id="d", reason="why", by="ops")
+    cordon = commands.StartCordon(**target, reason="why", by="ops")
+    again = {"until_ms": END_MS, "by": "eve"}
+    for first, changes in [
+        (park(), {"note": "audit"}),
+        (drain, {"reason": "audit", "replaces_expiry": True}),
+        (cordon, {"reason": "audit", "replaces_expiry": True}),
+    ]:
+        apply_ok(state, first)
+        apply_ok(state, replace(first, **again, **changes))
+        assert last_event(state).until_ms == (END_MS if has_details else None)
+    namespace = namespace_of(state)
+    actions = [*namespace.drains.values(), *namespace.cordons.values()]
+    reason, by = ("audit", "eve") if has_details else ("why", "ops")
+    assert {(action.reason, action.by) for action in actions} == {(reason, by)}
+    assert shard_record(state, "0").note == reason
+    assert namespace.park_authors == ({"0": by} if has_details else {})

@@ -37,7 +37,7 @@ LEFT_OUT = {
     },
     "belongs to one cluster": {
         "ClusterImage": "cluster_id next_revision once moved former former_id format",
-        "NamespaceImage": "revision events forgotten tenures forgotten_ms",
+        "NamespaceImage": "revision events forgotten tenures forgotten_ms park_authors",
         "Namespace": "created_at_ms created_revision policy_version window is_restoring"
         " lease_bound_s import_wait_until_ms",
     },
