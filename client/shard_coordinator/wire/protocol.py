@@ -323,6 +323,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
     cut_off_cause: str = ""  # with `is_cut_off`
+    retry: list[EpochRef] = []  # failing shards whose task restarts without its delay
 
 
 class Assignment(Struct, frozen=True):

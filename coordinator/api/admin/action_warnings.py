@@ -1,7 +1,7 @@
 """Warns a caller whose action may seem to have succeeded when it has not."""
 
 import difflib
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 from heapq import nlargest
 from typing import Final
 
@@ -31,13 +31,24 @@ def _most_alike(host: str, names: Iterable[str]) -> list[str]:
     )
 
 
+def known_locations(namespaces: Mapping[str, NamespaceState]) -> set[Target]:
+    """The hosts and zones that any namespace uses, or has drained of shards. None is misspelt."""
+    known = set[Target]()
+    for namespace in namespaces.values():
+        for kind in (TargetKind.HOST, TargetKind.ZONE):
+            known.update((kind, name) for name in namespace.locations(kind))
+        known.update(target for target, drain in namespace.drains.items() if drain.moved)
+    return known
+
+
 def no_executors(namespace: NamespaceState, target: Target, *, suggest: bool = True) -> list[str]:
     """Warn of a host or zone without executors. It is accepted, since some may join later."""
     kind, name = target
     known = namespace.locations(kind)
     if kind is TargetKind.EXECUTOR or name in known:
         return []
-    hint = f"check the {kind.value.upper()} column of `shardctl executor list -o wide`"
+    command = f"shardctl -n {namespace.info.name} executor list -o wide"
+    hint = f"check the {kind.value.upper()} column of `{command}`"
     if suggest and known and (match := closest_host(name, known)):
         hint = f"did you mean {match!r}?"
     location = describe_location(kind.value, name)

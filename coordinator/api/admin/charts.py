@@ -6,6 +6,7 @@ from dataclasses import asdict
 from heapq import nsmallest
 from itertools import batched, islice
 from math import inf
+from operator import neg
 from typing import Final
 
 from aiohttp import web
@@ -44,6 +45,7 @@ from coordinator.core.balancing.decisions.sampling import BOUND_MAX
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.shard import Shard
 from coordinator.core.placement.backoffs import backed_off
+from coordinator.core.placement.owned_loads import with_loaded_open
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.failures import error_text, group_by_error
@@ -55,7 +57,7 @@ from coordinator.core.queries.shard_health import (
     health_of,
     namespace_health,
 )
-from coordinator.core.queries.status import current_baseline, recent_load
+from coordinator.core.queries.status import current_baseline, load_ranks, recent_load
 from coordinator.core.queries.unclean_ends import restart_times, unclean_ends
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
@@ -155,7 +157,9 @@ def _build_placement(
     hashed = None
     if len(soft.loads):
         hashed = yield from current_baseline(soft, loads.values(), capacities, BOUND_MAX)
-    bound = yield from pooled_bound(inputs.executors, loads)
+    totals = {name: shards.total for name, shards in loads.items()}
+    counted_in_bound = with_loaded_open(namespace, soft, inputs.executors, totals)
+    bound = yield from pooled_bound(counted_in_bound, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now, at_ms)
     heaviest = yield from _heaviest_shards(namespace, inputs, columns)
     hold_list = hold_views(namespace, soft, app)
@@ -211,7 +215,7 @@ def _build_placement(
         failing_shards=_failing_views(soft, failing),
         errors=[
             ErrorCount(error=error, shards=len(keys), keys=keys[:KEYS_PER_ERROR_MAX])
-            for error, keys in group_by_error(soft, failing)[:FAILING_MAX]
+            for error, keys, _ in group_by_error(soft, failing)[:FAILING_MAX]
         ],
         pinned=len(namespace.pinned),
         in_flight=len(namespace.in_flight),
@@ -349,9 +353,9 @@ def _heaviest_shards(
     """Merge the columns, reading an executor's other shards only if they could be in the list."""
     heaviest: list[HeavyShard] = []
     for column in columns:
-        floor = heaviest[-1].load if len(heaviest) == HEAVIEST_MAX else -inf
+        floor = _rank(heaviest[-1].load) if len(heaviest) == HEAVIEST_MAX else -inf
         cells = column.cells
-        if column.rest and len(cells) < HEAVIEST_MAX and cells[-1][1] > floor:
+        if column.rest and len(cells) < HEAVIEST_MAX and _rank(cells[-1][1]) > floor:
             shards = inputs.holdings.by_executor[column.executor]
             cells = _heaviest_cells(shards, inputs.holdings.holds, HEAVIEST_MAX)
             yield _SORT_WORK * column.shards
@@ -364,11 +368,15 @@ def _heaviest_shards(
                 hold=hold,
             )
             for key, load, hold in cells
-            if load > floor
+            if _rank(load) > floor
         ]
-        heaviest = sorted(heaviest, key=lambda shard: -shard.load)[:HEAVIEST_MAX]
+        heaviest = sorted(heaviest, key=lambda shard: -_rank(shard.load))[:HEAVIEST_MAX]
         yield _SORT_WORK * HEAVIEST_MAX
     return heaviest
+
+
+def _rank(load: float) -> float:
+    return load_ranks([load])[0]
 
 
 def _owner(namespace: NamespaceState, key: str) -> str | None:
@@ -378,6 +386,6 @@ def _owner(namespace: NamespaceState, key: str) -> str | None:
 
 def _heaviest_cells(shards: ShardLoads, holds: Mapping[str, ShardHold], count: int) -> list[Cell]:
     """Return up to `count` shards by descending load, with ties sorted by key."""
-    pairs = ((-load, key) for load, key in zip(shards.loads, shards.keys, strict=True))
-    heaviest = sorted(pairs) if len(shards.keys) <= count else nsmallest(count, pairs)
-    return [(key, -load, holds[key].value if key in holds else "") for load, key in heaviest]
+    rows = zip(map(neg, load_ranks(shards.loads)), shards.keys, shards.loads, strict=True)
+    heaviest = sorted(rows) if len(shards.keys) <= count else nsmallest(count, rows)
+    return [(key, load, holds[key].value if key in holds else "") for _, key, load in heaviest]

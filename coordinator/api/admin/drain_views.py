@@ -1,16 +1,17 @@
 """Describes drains for operators, in slices."""
 
 from collections.abc import Iterator, Sequence
+from functools import cached_property
 from itertools import islice
 from typing import Any, Final
 
-from coordinator.api.admin.action_warnings import no_executors
+from coordinator.api.admin.action_warnings import known_locations, no_executors
 from coordinator.api.admin.awaited_work import oldest, work_of_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.schemas.executors import DrainState
 from coordinator.core.drains.decisions.pace import failing_in_flight
-from coordinator.core.model.actions import Drain
+from coordinator.core.model.actions import Drain, Target
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.blocked_shards import BlockedShards
 from coordinator.core.queries.drains import DrainResult, drain_results
@@ -43,6 +44,7 @@ class DrainReader:
         self, ctx: RequestContext[Any], namespace: NamespaceState, soft: SoftState | None
     ) -> None:
         self._namespace, self._soft = namespace, soft
+        self._namespaces = ctx.app.store.state.namespaces
         self._now, self._at_ms = ctx.app.clock.monotonic(), ctx.app.clock.wall_ms()
         self._blocked = BlockedShards(namespace, soft)
         failing = () if soft is None else failing_in_flight(namespace, soft, self._at_ms)
@@ -60,7 +62,12 @@ class DrainReader:
         return pairs
 
     def _may_be_misspelt(self, drain: Drain) -> bool:
-        return not drain.moved and drain.target not in self._namespace.locations(drain.kind)
+        is_used_here = drain.moved or drain.target in self._namespace.locations(drain.kind)
+        return not is_used_here and (drain.kind, drain.target) not in self._known_locations
+
+    @cached_property
+    def _known_locations(self) -> set[Target]:
+        return known_locations(self._namespaces)
 
     def _warnings(self, result: DrainResult, *, suggest: bool) -> Iterator[str]:
         drain = result.drain
@@ -73,10 +80,14 @@ class DrainReader:
             )
         if result.failing:
             verbs = "fails or has" if result.failing == 1 else "fail or have"
-            yield (
-                f"{counted(result.failing, 'moved shard')} {verbs} no responsive owner: see"
-                f" `shardctl -n {self._namespace.info.name} shard list --health failing`"
-            )
+            counts = {
+                "shard list --health failing": result.failing - result.ownerless,
+                "executor list": result.ownerless,
+            }
+            ctl = f"shardctl -n {self._namespace.info.name}"
+            lists = " and ".join(f"`{ctl} {command}`" for command in counts if counts[command])
+            subject = counted(result.failing, "moved shard")
+            yield f"{subject} {verbs} no responsive owner: see {lists}"
         if result.left and self._failures_fill_limit:
             yield "the drain waits for moved shards that fail, for up to 5 minutes each"
 

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 
-from coordinator.api.admin.action_warnings import no_executors
+from coordinator.api.admin.action_warnings import known_locations, no_executors
 from coordinator.api.admin.drain_checks import commit_drain, recent_overload
 from coordinator.api.admin.drain_views import drain_views
 from coordinator.api.admin.executors import NO_EXECUTOR, cordon_view, respond_executor
@@ -88,7 +88,7 @@ async def start_drain(ctx: RequestContext[DrainRequest]) -> web.Response:
         preview=partial(preview_checked_drain, ctx, target),
         execute=partial(commit_drain, ctx, target),
         warnings=[
-            *no_executors(namespace, target),
+            *_no_executors(ctx, target),
             *overload,
             *other_expiry(existing, command, "drain"),
         ],
@@ -149,7 +149,7 @@ async def start_cordon(ctx: RequestContext[CordonRequest]) -> web.Response:
     )
     would = f"cordon {kind} {name}{for_duration(ctx.body.expires_in_s)}"
     warnings = [
-        *no_executors(ctx.namespace, (kind, name)),
+        *_no_executors(ctx, (kind, name)),
         *other_expiry(existing, command, "cordon"),
     ]
     return await submit_command(
@@ -220,6 +220,16 @@ def _target(ctx: RequestContext[Any]) -> Target:
     return TargetKind.EXECUTOR, ctx.executor
 
 
+def _no_executors(
+    ctx: RequestContext[Any], target: Target, *, is_expected: bool = False
+) -> list[str]:
+    """Warn of a target without executors here. One that another namespace has is not misspelt."""
+    warnings = no_executors(ctx.namespace, target)
+    if warnings and target in known_locations(ctx.app.store.state.namespaces):
+        return [] if is_expected else no_executors(ctx.namespace, target, suggest=False)
+    return warnings
+
+
 def _replaces_expiry(existing: Drain | Cordon | None, until_ms: int | None) -> bool:
     return existing is not None and existing.until_ms != until_ms
 
@@ -248,7 +258,7 @@ def _end_warnings(ctx: RequestContext[Any], active: Container[Target], what: str
         yield f"{kind} {name} had no {what} of its own"
     elif active is namespace.cordons and namespace.cordons[ended].is_automatic:
         yield f"{name} is cut off, so the leader will cordon it again"
-    yield from no_executors(namespace, ended)
+    yield from _no_executors(ctx, ended, is_expected=ended in active)
     closed = [
         executor.id
         for executor in namespace.covered(ended)

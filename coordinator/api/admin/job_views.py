@@ -6,7 +6,7 @@ from msgspec.structs import asdict, replace
 
 from coordinator.api.dispatch.context import timestamp
 from coordinator.core.model.jobs import JobRecord
-from coordinator.core.queries.jobs import JobStatus, JobTotals, job_statuses
+from coordinator.core.queries.jobs import JobStatus, JobTotals, job_statuses, next_run_ms
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Request, RunState
 from coordinator.core.tracking.soft_state import SoftState
@@ -17,10 +17,10 @@ def jobs_of_shard(
     namespace: NamespaceState, soft: SoftState | None, key: str, at_ms: int
 ) -> list[JobView]:
     """Describe all of a shard's records, even those of jobs that its owner lacks."""
-    if soft is None:
-        return [*map(_record_view, namespace.jobs.get(key, ()))]
-    views = {record.job: _record_view(record) for record in soft.jobs.records(namespace, key)}
-    for status in job_statuses(namespace, soft.jobs, [key], at_ms):
+    shard = namespace.shards[key]
+    records = namespace.jobs.get(key, ()) if soft is None else soft.jobs.records(namespace, key)
+    views = {one.job: _record_view(one, next_run_ms(shard, one, None, at_ms)) for one in records}
+    for status in () if soft is None else job_statuses(namespace, soft.jobs, [key], at_ms):
         views[status.record.job] = _status_view(status)
     return list(views.values())
 
@@ -64,17 +64,17 @@ def job_run_view(request: Request) -> JobRunView:
 
 
 def _status_view(status: JobStatus) -> JobView:
-    view = _record_view(status.record)
+    view = _record_view(status.record, status.next_ms)
     return replace(view, state=status.state, running_s=status.running_s, late_s=status.late_s)
 
 
-def _record_view(record: JobRecord) -> JobView:
+def _record_view(record: JobRecord, next_ms: int) -> JobView:
     return JobView(
         name=record.job,
         last_run=_time_if_set(record.began_ms),
         last_due=_time_if_set(record.due_ms),
         duration_s=record.duration_ms / 1000 if record.began_ms else None,
-        next_run=timestamp(record.next_ms),
+        next_run=timestamp(next_ms),
         last_error=record.error or None,
         last_error_at=_time_if_set(record.error_ms),
         state=None,

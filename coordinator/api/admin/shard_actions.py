@@ -7,7 +7,7 @@ from typing import Any, Final
 from aiohttp import web
 
 from coordinator.api.admin.declarations import batches_of, checked_keys, commit_batches
-from coordinator.api.admin.leader_state import leader_view
+from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
 from coordinator.api.admin.previews import preview_move, preview_park
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.shards import NO_SHARD, find_shard, respond_shard
@@ -41,6 +41,11 @@ from coordinator.core.commands import (
     RetireShard,
     UnparkShard,
     UnpinShard,
+)
+from coordinator.core.failures.decisions.ordered_retries import (
+    awaits_retry,
+    is_being_retried,
+    retry_now,
 )
 from coordinator.core.model.shard import Fate, ShardState
 from coordinator.core.model.types import NamespaceKind
@@ -187,17 +192,26 @@ def _park_warnings(namespace: NamespaceState, command: ParkShard) -> Iterator[st
 
 @_shard_action(f"{SHARD}/undrain", "shard_orders.undrain")
 async def unpark(ctx: RequestContext[ReasonRequest]) -> web.Response:
-    """Return a parked shard to service."""
+    """Return a parked shard to service, or retry a failing one at once."""
     command = UnparkShard(**action_fields(ctx), key=ctx.key)
-    would, shard = f"unpark shard {ctx.key}", ctx.namespace.shards.get(ctx.key)
-    warnings = () if shard and shard.fate is Fate.PARKED else (_not_parked(ctx),)
-    return await submit_command(
-        ctx, command, lambda _: _respond(ctx), would=would, shards=1, warnings=warnings
-    )
+
+    def respond(_: Applied) -> web.Response:
+        if (soft := soft_state_if_leader(ctx)) is not None:
+            retry_now(soft, find_shard(ctx), ctx.app.clock.monotonic())
+            ctx.app.leader.wake(ctx.namespace_name)
+        return _respond(ctx)
+
+    would, warnings = f"unpark shard {ctx.key}", [_unpark_warning(ctx)]
+    return await submit_command(ctx, command, respond, would=would, shards=1, warnings=warnings)
 
 
-def _not_parked(ctx: RequestContext[Any]) -> str:
+def _unpark_warning(ctx: RequestContext[Any]) -> str | None:
     namespace, soft = leader_view(ctx)
+    shard = namespace.shards.get(ctx.key)
+    if shard is None or shard.fate is Fate.PARKED or awaits_retry(namespace, soft, shard):
+        return None
+    if is_being_retried(soft, shard):
+        return f"the next attempt of shard {ctx.key} is under way already"
     warning = f"shard {ctx.key} was not parked"
     if jobs := [one.job for one in soft.jobs.records(namespace, ctx.key) if one.is_failing]:
         command = f"`shardctl -n {ctx.namespace_name} job run JOB KEY`"

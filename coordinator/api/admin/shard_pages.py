@@ -19,6 +19,7 @@ from coordinator.api.http.page_tokens import KeyPosition, LoadPosition
 from coordinator.api.http.problems import ApiError
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.shard_health import health_of
+from coordinator.core.queries.status import load_ranks
 from coordinator.core.state.table import PARTS
 from coordinator.core.tracking.soft_state import SoftState
 
@@ -216,4 +217,4 @@ def _matching(ctx: RequestContext[None], shards: Iterable[Shard | None]) -> list
 def _load_order(soft: SoftState | None, shard: Shard) -> tuple[float, str]:
     """Sort key: heaviest first, unmeasured last, ties by shard key."""
     load = None if soft is None else soft.loads.smoothed(shard.key)
-    return (1.0 if load is None else -load, shard.key)
+    return (1.0 if load is None else -load_ranks([load])[0], shard.key)

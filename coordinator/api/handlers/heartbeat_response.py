@@ -90,6 +90,8 @@ def heartbeat_response(
         response.has_job_runs = True
     if give_up := soft.tasks.to_give_up(name):
         response.give_up = [*starmap(ClaimRecord, give_up)]
+    if retries := soft.tasks.retry_orders.pop(name, None):
+        response.retry = [*starmap(ClaimRecord, retries.items())]
     if any(soft.exclusions.rows.values()):
         if (cut_off := soft.cut_off.get(name)) is not None:
             response.is_cut_off, response.cut_off_cause = True, cut_off.cause.name.lower()

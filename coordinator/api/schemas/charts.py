@@ -84,7 +84,8 @@ class FailingShard(Struct, frozen=True, kw_only=True):
 class ErrorCount(Struct, frozen=True, kw_only=True):
     """The failing shards that have the same error, apart from identifiers."""
 
-    error: str  #: The error of the first key; empty if it is unknown.
+    error: str
+    """Their error; empty if it is unknown. If over three differ, their common pattern."""
     shards: int  #: Number of shards.
     keys: list[str]  #: Up to three of them.
 
@@ -100,7 +101,8 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     coldest_executor: str  #: The executor with the lowest utilisation.
     spread: float  #: Standard deviation of executor utilisation, divided by the mean.
     best_possible: float  #: Lower bound on the spread of any placement of these shards.
-    best_possible_hottest: float  #: Lower bound on the highest utilisation.
+    best_possible_hottest: float
+    """Lower bound on the highest utilisation. Both bounds count every executor that runs load."""
     static_hash_hottest: float | None  #: Highest utilisation under static hashing; hides bursts.
     start_gap: float  #: The utilisation gap that starts a pass, as a fraction of the mean.
     high_mark: float | None  #: The policy's `balancer.high_mark`.

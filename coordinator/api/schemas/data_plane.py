@@ -100,6 +100,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     have moved since. Shards that fail everywhere while others work do not count."""
     backoff: str | UnsetType = UNSET
     """While the executor is backed off, the cause: `failed_starts` or `crashes`."""
+    retry: list[ClaimRecord] | UnsetType = UNSET
+    """Failing shards that an operator wants retried. End the delay before each task's restart."""
     is_outage: bool | UnsetType = UNSET
     """True while most of the namespace fails, so that `regressions` may have a common cause."""
 

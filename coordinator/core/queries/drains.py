@@ -20,7 +20,7 @@ from coordinator.core.drains.trackers.drained_shards import RECENT_MOVE_S
 from coordinator.core.failures.decisions.cut_offs import known_cut_offs
 from coordinator.core.model.actions import Drain
 from coordinator.core.model.drained import REPEATED, TASK, DrainedShard
-from coordinator.core.model.shard import Shard
+from coordinator.core.model.shard import Cause, Shard
 from coordinator.core.planner import Incremental
 from coordinator.core.queries.logged_losses import LoggedLosses
 from coordinator.core.state.namespace import NamespaceState
@@ -51,6 +51,8 @@ class DrainResult:
     """The first few of the shards that are starting."""
     failing: int
     """The moved shards that fail, or have no responsive owner."""
+    ownerless: int
+    """Those of them that have no responsive owner, and so no health."""
     failing_s: float
     """How long the oldest of their failures has lasted."""
     failed_once: int
@@ -108,6 +110,7 @@ class _Counts:
     starting: list[str] = field(default_factory=list)
     failing: _Failed = field(default_factory=_Failed)
     failed_once: _Failed = field(default_factory=_Failed)
+    ownerless: int = 0
 
 
 def drain_results(
@@ -148,6 +151,7 @@ def drain_results(
                 starting=len(counts.starting),
                 starting_keys=nsmallest(_NAMED_MAX, counts.starting),
                 failing=counts.failing.shards,
+                ownerless=counts.ownerless,
                 failing_s=counts.failing.oldest_s,
                 failed_once=counts.failed_once.shards,
                 backed_off=backed_off,
@@ -196,10 +200,14 @@ def _count_shard(
     at_ms: int,
 ) -> None:
     record, mark = namespace.drained[shard.key], namespace.failure_marks.get(shard.key)
+    if _was_stopped_later(shard, record) and mark is None:
+        return
     marked = with_marked({}, mark)
     failures = marked if soft is None else failures_of(namespace, soft, shard, at_ms)
-    if shard.is_auto_parked or _is_down(shard, silent):
+    is_down = _is_down(shard, silent)
+    if shard.is_auto_parked or is_down:
         failures = failures | {TASK: REPEATED}
+    is_ownerless = is_down and shard.key not in namespace.strikes.failed
     is_starting = soft is not None and shard.fate is None and not is_confirmed(soft, shard)
     settled = _settled_drains(soft, shard, record, at_ms) if soft and is_starting else ()
     for serial in record.moved_by:
@@ -208,6 +216,7 @@ def _count_shard(
             is_marked = severity_against(serial, record, marked) >= severity
             group = counts.failing if severity == REPEATED else counts.failed_once
             group.add(1, age_s(mark.since_ms, at_ms) if mark and is_marked else 0.0)
+        counts.ownerless += is_ownerless and severity == REPEATED
         is_awaited = serial not in settled and (serial, TASK) not in record.excused
         if is_starting and is_awaited and severity < REPEATED:
             counts.starting.append(shard.key)
@@ -223,6 +232,12 @@ def _settled_drains(
     if shard.reserved is not None and age_s(record.moved_ms, at_ms) < RECENT_MOVE_S:
         return ()
     return soft.drained.ran_after.get(shard.key, ())
+
+
+def _was_stopped_later(shard: Shard, record: DrainedShard) -> bool:
+    """Whether the shard has no owner because one that it got after the move has left cleanly."""
+    has_left = shard.executor is None and shard.reserved is None and shard.cause is Cause.LEAVING
+    return has_left and shard.since_ms >= record.moved_ms
 
 
 def _is_down(shard: Shard, silent: Collection[str]) -> bool:

@@ -3,6 +3,7 @@
 import re
 from collections.abc import Iterable, Sequence
 from functools import lru_cache
+from itertools import chain
 from typing import Final, NamedTuple
 
 from coordinator.core.failures.trackers.last_errors import ERRORS_MAX, ShardError
@@ -24,6 +25,9 @@ MEMORY_ADVICE: Final = (
     " `memory_limit=` to the executors, or give them more memory."
 )
 
+VARIANTS_MAX: Final = 3
+"""So many errors with one pattern are listed apart. Their numbers may be codes, and not IDs."""
+
 _ERROR_IN_NOTE: Final = "; last error: "
 _KEY_CHARS_MIN: Final = 4  # a shorter key is more likely a part of a word, or a status code
 # UUIDs, addresses of objects, times of day, and numbers that are too long to be an error code.
@@ -37,8 +41,10 @@ class ErrorGroup(NamedTuple):
     """The shards that fail with the same error."""
 
     error: str
-    """Empty if it is unknown."""
+    """What is true of each: their error, or the pattern of their errors. Empty if it is unknown."""
     keys: list[str]
+    first_error: str
+    """The error of the first key."""
 
 
 def last_error(soft: SoftState, shard: Shard, at_ms: int) -> ShardError | None:
@@ -75,19 +81,26 @@ def error_pattern(key: str, error: str) -> str:
 
 
 def group_by_error(soft: SoftState, shards: Iterable[Shard]) -> list[ErrorGroup]:
-    """Group the shards, commonest error first. Each group quotes the error of its first key."""
-    groups: dict[str, ErrorGroup] = {}
+    """Group the shards, commonest error first. Many similar errors form one group."""
+    by_pattern: dict[str, dict[str, list[str]]] = {}
     for shard in sorted(shards, key=lambda shard: shard.key):
         text = error_text(soft, shard)
-        group = groups.setdefault(error_pattern(shard.key, text), ErrorGroup(text, []))
-        group.keys.append(shard.key)
-    return sorted(groups.values(), key=lambda group: -len(group.keys))
+        variants = by_pattern.setdefault(error_pattern(shard.key, text), {})
+        variants.setdefault(text, []).append(shard.key)
+    groups = []
+    for pattern, variants in by_pattern.items():
+        if len(variants) <= VARIANTS_MAX:
+            groups += [ErrorGroup(text, keys, text) for text, keys in variants.items()]
+        else:
+            keys = sorted(chain.from_iterable(variants.values()))
+            groups.append(ErrorGroup(pattern, keys, next(iter(variants))))
+    return sorted(groups, key=lambda group: -len(group.keys))
 
 
 def describe_errors(groups: Sequence[ErrorGroup]) -> str:
     """Quote the commonest errors, each with its count and one of its shards."""
     sentences = []
-    for error, keys in groups[:GROUPS_NAMED_MAX]:
+    for _, keys, error in groups[:GROUPS_NAMED_MAX]:
         who = keys[0] if len(keys) == 1 else f"{len(keys)} shards, such as {keys[0]}"
         sentences.append(f"{who}: {error.rstrip('.') or 'no error is known'}.")
     if others := sum(len(group.keys) for group in groups[GROUPS_NAMED_MAX:]):

@@ -5,9 +5,9 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final, NamedTuple
 
-from coordinator.core.model.jobs import OVERDUE_KEYS_MAX, JobRecord
+from coordinator.core.model.jobs import OFF_MS, OVERDUE_KEYS_MAX, JobRecord
 from coordinator.core.model.reports import JobReport
-from coordinator.core.model.shard import Shard, ShardState
+from coordinator.core.model.shard import Fate, Shard, ShardState
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.jobs import JobTracker
 
@@ -15,6 +15,8 @@ LATE_S: Final = 10.0
 """A run is late once it has waited so long. Executors use the same limit."""
 UNREPORTED_LATE_S: Final = 120.0
 """The limit if the owner does not report. The record of a frequent job lags by up to a minute."""
+_FREQUENT_MS: Final = 60_000
+"""A job with a shorter period has its record written only once in this time."""
 
 
 class JobState(StrEnum):
@@ -37,6 +39,7 @@ class JobStatus(NamedTuple):
     shard: Shard
     record: JobRecord
     state: JobState
+    next_ms: int
     running_s: float | None = None
     late_s: float | None = None
 
@@ -97,17 +100,36 @@ def job_statuses(
 
 
 def _status(shard: Shard, record: JobRecord, report: JobReport | None, at_ms: int) -> JobStatus:
+    next_ms = next_run_ms(shard, record, report, at_ms)
     if shard.state is ShardState.PARKED:
-        return JobStatus(shard, record, JobState.PARKED)
+        return JobStatus(shard, record, JobState.PARKED, next_ms)
     running_s = None if report is None else report.running.get(shard.key)
     if record.is_failing:
-        return JobStatus(shard, record, JobState.FAILING, running_s)
+        return JobStatus(shard, record, JobState.FAILING, next_ms, running_s)
     if record.is_off:
-        return JobStatus(shard, record, JobState.OFF)
+        return JobStatus(shard, record, JobState.OFF, next_ms)
     if (late_s := _late_s(shard, record, report, at_ms)) is not None:
-        return JobStatus(shard, record, JobState.LATE, running_s, late_s)
+        return JobStatus(shard, record, JobState.LATE, next_ms, running_s, late_s)
     state = JobState.IDLE if running_s is None else JobState.RUNNING
-    return JobStatus(shard, record, state, running_s)
+    return JobStatus(shard, record, state, next_ms, running_s)
+
+
+def next_run_ms(shard: Shard, record: JobRecord, report: JobReport | None, at_ms: int) -> int:
+    """The next due time, or `OFF_MS` for a parked shard.
+
+    The record of a frequent job lags by many runs. Unless its owner reports the shard as late,
+    those have run, and the next is a whole number of periods after the recorded one.
+    """
+    if shard.fate is Fate.PARKED:
+        return OFF_MS
+    if report is None or record.next_ms > at_ms:
+        return record.next_ms
+    period_ms = record.next_ms - record.due_ms
+    if record.is_failing:  # its last success may be many periods ago
+        period_ms = round(1000 * report.period_s)
+    if not 0 < period_ms < _FREQUENT_MS or _late_s(shard, record, report, at_ms) is not None:
+        return record.next_ms
+    return at_ms + period_ms - (at_ms - record.next_ms) % period_ms
 
 
 def _late_s(shard: Shard, record: JobRecord, report: JobReport | None, at_ms: int) -> float | None:

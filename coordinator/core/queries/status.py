@@ -1,6 +1,7 @@
 """Reports the loads and balance of executors, shards and namespaces."""
 
-from collections.abc import Collection
+from array import array
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 from math import inf
 from typing import Final
@@ -155,6 +156,14 @@ def recent_load(
         return 0.0
     recent = soft.loads.recent(executor)
     return None if recent is None else recent.total
+
+
+def load_ranks(loads: Iterable[float]) -> Sequence[float]:
+    """The loads to sort by, rounded to about seven digits.
+
+    The means of equal loads differ in their last digits, and so would change places in each list.
+    """
+    return array("f", loads)
 
 
 def shard_stats(soft: SoftState, key: str, now: float) -> ShardStats:

@@ -17,12 +17,12 @@ function renderFields(pairs) {
     ...present.flatMap(([name, value]) => [el("dt", { "data-key": name }, name), el("dd", { "data-key": name }, String(value))]));
 }
 
-export function renderJob({ shards, total }, { open }) {
+export function renderJob({ shards, total }, { open, nowMs }) {
   const part = total > shards.length ? `${formatInteger(shards.length)} of ` : "";
-  return [el("p", {}, `${part}${formatCount(total, "shard")}, worst first.`), renderJobStates("shard", shards, open)];
+  return [el("p", {}, `${part}${formatCount(total, "shard")}, worst first.`), renderJobStates("shard", shards, open, nowMs)];
 }
 
-export function renderShard(shard, { pool, open }) {
+export function renderShard(shard, { pool, open, nowMs }) {
   return [
     shard.why_here ? el("p", {}, `Why here: ${shard.why_here}.`) : null,
     shard.why_no_move ? el("p", {}, `Balancing: ${shard.why_no_move}.`) : null,
@@ -44,12 +44,13 @@ export function renderShard(shard, { pool, open }) {
       ["Epoch", shard.epoch],
       ["Pinned to", shard.pinned],
       ["Parked", shard.parked],
+      ["Parked by", shard.parked_by],
       ["Parked until", shard.parked_until && formatTime(new Date(shard.parked_until))],
       ["Cooldown left", shard.cooldown_left_s ? formatDuration(shard.cooldown_left_s) : null],
       ["Since", shard.since && formatTime(new Date(shard.since))],
       ["Previous owner", shard.previous],
     ]),
-    shard.jobs ? el("section", { "data-key": "jobs" }, el("h3", {}, "Scheduled jobs"), renderJobStates("job", shard.jobs, open)) : null,
+    shard.jobs ? el("section", { "data-key": "jobs" }, el("h3", {}, "Scheduled jobs"), renderJobStates("job", shard.jobs, open, nowMs)) : null,
     shard.why_not_there?.length
       ? renderSection("Why not on other executors",
         shard.why_not_there.map((other) => `${other.executor}: ${other.why}`))

@@ -26,13 +26,15 @@ export class Dialog {
   #address;
   #readings;
   #open;
+  #nowMs;
   #subject = null;
   #entered = { reason: "", target: "" };
   /** Where the first press of the latest click or double click was; null before any on this subject. */
   #press = null;
 
-  constructor(api, address, readings, open) {
-    [this.#api, this.#address, this.#readings, this.#open] = [api, address, readings, open];
+  /** `nowMs()` returns the time by the cluster's clock. */
+  constructor(api, address, readings, open, nowMs) {
+    [this.#api, this.#address, this.#readings, this.#open, this.#nowMs] = [api, address, readings, open, nowMs];
     byId("detail-close").addEventListener("click", () => this.#dialog.close());
     this.#dialog.addEventListener("mousedown", (event) => this.#onPress(event));
     this.#dialog.addEventListener("click", (event) => this.#onClick(event), { capture: true });
@@ -96,7 +98,7 @@ export class Dialog {
     const drainList = this.#readings.body("drains") ?? { drains: [] };
     const pool = placement && hasPools(placement) ? body.pool : null;
     return [
-      ...RENDERERS[this.#subject.kind](body, { pool, placement, drainList, open: this.#open }),
+      ...RENDERERS[this.#subject.kind](body, { pool, placement, drainList, open: this.#open, nowMs: this.#nowMs() }),
       this.#renderCommands(body, placement, drainList),
       el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(`${this.#api.url}/${this.#address.hash}`)),
     ];

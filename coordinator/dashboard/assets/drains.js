@@ -4,19 +4,21 @@ import { adaptCommands, endCommands, renderOffer } from "./commands.js";
 import { byId, el, patchChildren, renderList, setText, setTextWithCode, setVisible, setWidth } from "./dom.js";
 import { formatCount, formatInteger, formatPlacedWork, formatTime, humanize } from "./format.js";
 
-const RESULTS = { lost: "state may be lost", failing: "shards fail", starting: "shards are starting" };
+const RESULTS = { lost: "state may be lost", failing: "shards fail" };
 
 /** `body` is null until the drains arrive. `context` has the endpoint and the namespace for commands. */
-export function showDrains(body, context) {
+export function showDrains(body, placement, context) {
   setVisible(byId("drains-none"), body?.drains.length === 0);
   renderList(byId("drains"), body?.drains ?? [], createItem, (item, drain) => {
     const [head, bar, progress, elsewhere, warnings, reason, commands] = item.children;
     const others = describeElsewhere(body, drain.target);
     setText(head.firstChild, drain.target.replace("/", " "));
-    showState(head.lastChild, drain, others !== "");
+    // A drain also waits for a later heartbeat from the owner of a shard that the tiles count as running.
+    const starting = Math.min(drain.shards_starting, placement?.starting ?? Infinity);
+    showState(head.lastChild, drain, starting, others !== "");
     const total = drain.shards_moved + drain.shards_left;
     setWidth(bar.firstChild, total === 0 ? 1 : drain.shards_moved / total);
-    setText(progress, describeProgress(drain));
+    setText(progress, describeProgress(drain, starting));
     setText(elsewhere, others);
     setVisible(elsewhere, others !== "");
     setTextWithCode(warnings, adaptCommands(drain.warnings.join(" · "), context.endpoint));
@@ -48,17 +50,21 @@ function createItem() {
     bar, el("p"), el("p", { class: "elsewhere" }), el("p"), el("p", { class: "quiet" }), el("div"));
 }
 
-function showState(badge, drain, mayRunElsewhere) {
+function showState(badge, drain, starting, mayRunElsewhere) {
   const isPartial = drain.state === "drained" && mayRunElsewhere;
-  const result = RESULTS[drain.result];
+  const result = { ...RESULTS, starting: starting > 0 ? "shards are starting" : "awaiting confirmation" }[drain.result];
   setText(badge, [isPartial ? "drained in this namespace" : drain.state, result].filter(Boolean).join(", "));
   const level = isPartial ? "partial" : drain.state;
   badge.className = `badge ${result ? drain.result : level}`;
 }
 
-function describeProgress(drain) {
-  const counts = [[drain.shards_starting, "starting"], [drain.shards_failing, "failing"], [drain.shards_lost, "may have lost state"]]
-    .filter(([count]) => count).map(([count, what]) => `, ${formatInteger(count)} ${what}`).join("");
+function describeProgress(drain, starting) {
+  const counts = [
+    [starting, "starting"],
+    [drain.shards_starting - starting, "not yet confirmed by the new owner"],
+    [drain.shards_failing, "failing or without a responsive owner"],
+    [drain.shards_lost, "may have lost state"],
+  ].filter(([count]) => count).map(([count, what]) => `, ${formatInteger(count)} ${what}`).join("");
   const blocked = drain.blocked.length
     ? ` · blocked: ${drain.blocked.slice(0, 5).map((shard) => `${shard.key} (${humanize(shard.reason)})`).join(", ")}`
     : "";

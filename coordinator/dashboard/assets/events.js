@@ -1,6 +1,6 @@
 // The part of a namespace's event log that the page has loaded, and the words for an event.
 
-import { formatEventWord } from "./format.js";
+import { formatEventWord, formatTime } from "./format.js";
 
 export const EVENTS_PAGE = 1000; // about 0.5 MB
 const EVENTS_KEPT = 10000; // more than a node keeps
@@ -12,6 +12,13 @@ const ROUTINE = new Set(["shards_placed", "shards_ended", "handoff_started", "ha
 export const REMOVALS = new Set(["executor_lost", "executor_closed", "executor_left"]);
 // Their `detail` is the id of an incarnation or a drain, except in a shard's history.
 const WITH_ID = new Set([...REMOVALS, "executor_joined", "executor_restarted", "drain_started", "drain_finished", "drain_ended"]);
+
+const EXPIRING = new Set(["shard_unparked", "shard_unpinned", "drain_ended", "cordon_ended", "balancer_resumed"]);
+
+/** Whether an operator caused the event. An expiry has no author, but an operator has set it. */
+export function isOperatorAction({ kind, cause, by }) {
+  return by === "" ? cause === "expired" && EXPIRING.has(kind) : by !== "coordinator";
+}
 
 /** Whether an event in a list moved an executor's shards. Those reserved for its restart stay. */
 export function isFailover(event, index, events) {
@@ -56,10 +63,11 @@ function formatDetail({ kind, shard, detail }) {
   return WITH_ID.has(kind) && shard === null ? "" : detail;
 }
 
-/** An event's cause, reason and author. */
+/** An event's cause, reason, expiry and author. */
 export function formatWhy(event) {
   const reason = [event.cause && formatEventWord(event.cause), event.reason, formatDetail(event)].filter(Boolean).join(" — ");
-  return [reason, event.by && `by ${event.by}`].filter(Boolean).join(" · ");
+  const until = event.until && `until ${formatTime(new Date(event.until))}`;
+  return [reason, until, event.by && `by ${event.by}`].filter(Boolean).join(" · ");
 }
 
 export class EventLog {

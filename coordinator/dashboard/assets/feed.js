@@ -17,6 +17,7 @@ const PACES = {
   drains: OFTEN,
   series: { everyMs: 5000, pauseRatio: 5 },
   jobs: SCANNING,
+  parked: SCANNING,
   shard: OFTEN,
   executor: OFTEN,
   job: SCANNING,
@@ -125,6 +126,7 @@ export class Feed {
     for (const topic of ["drains", "jobs"]) {
       this.#poll({ topic, namespace }, signal, () => this.#api.get(paths[topic](namespace), { signal }));
     }
+    this.#poll({ topic: "parked", namespace }, signal, () => this.#fetchParked(namespace, signal));
     this.#restartEvents();
     this.#restartSubject();
   }
@@ -210,9 +212,16 @@ export class Feed {
     signal.throwIfAborted();
     const isDue = performance.now() - this.#calculatedAt >= CALCULATE_MS;
     if (isDue && response.body.shards <= AUTO_CALCULATE_SHARDS_MAX) this.calculate();
+    if (response.body.parked !== this.#placement?.body.parked) this.hurry("parked");
     // The leader caches a large placement for seconds. Receiving it again does not make it newer.
     if (response.body.at !== this.#placement?.body.at) this.#placement = response;
     return this.#placement;
+  }
+
+  // The leader reads every shard for this list, so it is requested only while the placement counts any.
+  async #fetchParked(namespace, signal) {
+    if (!this.#placement?.body.parked) return { body: null };
+    return this.#api.get(paths.parked(namespace), { signal });
   }
 
   async #fetchSeries(namespace, signal) {

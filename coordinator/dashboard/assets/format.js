@@ -25,6 +25,12 @@ function formatUtilisation(ratio) {
   return `${(ratio * 100).toFixed(ratio < 0.01 ? 2 : 1)} %`;
 }
 
+/**
+ * Compare two numbers for a descending order, in which those that look the same are equal. Means of
+ * equal loads differ in their last digits, and their rows would change places at each refresh.
+ */
+export const compareShown = (a, b, format) => (format(a) === format(b) ? 0 : b - a);
+
 /** An axis label, without trailing zeros. */
 export function formatTick(value) {
   return value >= 1000 ? formatInteger(value) : value.toLocaleString("en", { maximumSignificantDigits: 3 });
@@ -41,6 +47,12 @@ export const unitFor = (hasCapacity, highMark) => (hasCapacity && (highMark ?? 1
 export function fleetUnit(placement) {
   if (!placement || placement.isByCount) return PLAIN;
   return unitFor(placement.executors.every((one) => one.has_capacity || one.load === 0), placement.high_mark);
+}
+
+/** The executors of a placement, hottest first. Equal ones keep the API's order, which is by name. */
+export function hottestFirst(placement) {
+  const { format } = fleetUnit(placement);
+  return placement.executors.toSorted((a, b) => compareShown(a.utilisation, b.utilisation, format));
 }
 
 export const formatInteger = (value) => (value ?? 0).toLocaleString("en");

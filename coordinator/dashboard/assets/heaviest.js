@@ -1,9 +1,10 @@
 // The sortable table of the heaviest shards. The leader selects them, and the page only sorts.
 
 import { blankRow, byId, link, renderList, setText, setVisible } from "./dom.js";
-import { formatHold, formatInteger, formatNumber, formatPercent } from "./format.js";
+import { compareShown, formatHold, formatInteger, formatNumber, formatPercent } from "./format.js";
 
 const collator = new Intl.Collator("en", { numeric: true });
+const FORMATS = { load: formatNumber, share: formatPercent };
 
 export class HeaviestTable {
   #headings = document.querySelectorAll("#heaviest-card th");
@@ -40,8 +41,8 @@ export class HeaviestTable {
     for (const heading of this.#headings) {
       heading.ariaSort = heading.dataset.field !== field ? null : this.#isDescending ? "descending" : "ascending";
     }
-    const rows = [...this.#rows].sort((a, b) =>
-      sign * (typeof a[field] === "number" ? a[field] - b[field] : collator.compare(a[field], b[field])));
+    const compare = field in FORMATS ? (a, b) => compareShown(b, a, FORMATS[field]) : collator.compare;
+    const rows = this.#rows.toSorted((a, b) => sign * compare(a[field], b[field]) || collator.compare(a.key, b.key));
     renderList(byId("heaviest"), rows, () => this.#createRow(), (row, shard) => {
       const [key, executor, load, share, hold] = row.cells;
       const isMeasured = shard.hold !== "unmeasured";

@@ -40,7 +40,7 @@ function showNote(note, shard, describe) {
 }
 
 /** A table of one shard's jobs, or of one job's shards. `kind` says what each row links to. */
-export function renderJobStates(kind, items, open) {
+export function renderJobStates(kind, items, open, nowMs) {
   const titles = [kind === "job" ? "Job" : "Shard", "State", "Last run", "Next run", "Error"];
   const body = el("tbody", { id: "job-states" });
   const table = el("table", {},
@@ -52,11 +52,17 @@ export function renderJobStates(kind, items, open) {
     state.append(...describeState(item).map((line) => el("div", {}, line)));
     state.classList.toggle("bad", item.state === "failing" || item.state === "late");
     setText(last, item.last_run ? formatTime(new Date(item.last_run)) : "–");
-    setText(next, item.next_run.startsWith(NEVER) ? "–" : formatTime(new Date(item.next_run)));
+    setText(next, describeNextRun(item, nowMs));
     const isCurrent = !item.state || item.state === "failing";
     setText(error, isCurrent ? item.last_error ?? "" : "");
   });
   return el("div", { class: "scroll tall", tabindex: 0, role: "region", "aria-label": "Scheduled runs" }, table);
+}
+
+// A due time can pass between two readings. The state says for how long a late run has waited.
+function describeNextRun({ next_run: next }, nowMs) {
+  if (next.startsWith(NEVER)) return "–";
+  return Date.parse(next) <= nowMs ? "due now" : formatTime(new Date(next));
 }
 
 function describeState({ state, running_s: runningS, late_s: lateS }) {

@@ -17,6 +17,7 @@ import { PlacementMap } from "./map.js";
 import { busiest, showNamespaces } from "./namespaces.js";
 import { recordReport, showNodes } from "./nodes.js";
 import { atOwners } from "./owners.js";
+import { showParked } from "./parked.js";
 import { showPools } from "./pools.js";
 import { LIVE_MS, Readings } from "./readings.js";
 import { loadedKeys } from "./search.js";
@@ -51,7 +52,8 @@ const readings = new Readings(address);
 const feed = new Feed(api, onReading, onPeer);
 const login = new Login(signIn);
 const open = (kind, name) => address.selectSubject({ kind, name });
-const dialog = new Dialog(api, address, readings, open);
+const clusterNowMs = () => Date.now() + state.clockOffsetMs;
+const dialog = new Dialog(api, address, readings, open, clusterNowMs);
 const chart = new Chart();
 const map = new PlacementMap(open);
 const executors = new ExecutorsTable(open);
@@ -73,6 +75,7 @@ const VIEWS = {
     showHolds(placement?.holds ?? [], api.endpoint);
     showFailing(placement ?? { errors: [], failing: 0 }, open);
     showPools(placement?.pools ?? [], open);
+    drawDrains();
     drawCalculations();
     drawChart();
   },
@@ -84,8 +87,9 @@ const VIEWS = {
     events.show(log);
     drawChart();
   },
-  drains: (body) => showDrains(body, { endpoint: api.endpoint, namespace: address.namespace }),
+  drains: drawDrains,
   jobs: (body) => showJobs(body?.jobs ?? [], open),
+  parked: (page) => showParked(page, open),
   plan: drawCalculations,
   capacity: drawCalculations,
 };
@@ -94,12 +98,16 @@ function drawChart() {
   state.history.showIn(chart, state.drawn, readings.body("events"));
 }
 
+function drawDrains() {
+  showDrains(readings.body("drains"), state.drawn, { endpoint: api.endpoint, namespace: address.namespace });
+}
+
 function drawCalculations() {
   const isLarge = state.drawn?.shards > AUTO_CALCULATE_SHARDS_MAX;
   const absence = isLarge ? "Not calculated automatically for this many shards. Click Calculate." : "–";
   const [plan, capacity] = [readings.get("plan"), readings.get("capacity")];
   showPlan(plan.error ? null : plan.body, state.drawn, plan.error?.message ?? absence);
-  showCapacity(capacity.error ? null : capacity.body, state.drawn?.pools.length > 0, capacity.error?.message ?? absence);
+  showCapacity(capacity.error ? null : capacity.body, state.drawn, capacity.error?.message ?? absence);
 }
 
 // Readings
@@ -186,7 +194,7 @@ function drawStatus() {
   byId("nodes-card").classList.toggle("stale", Boolean(error) || readings.ageMs("cluster") > LIVE_MS);
   showLeader(cluster, isCurrent, api);
   showNodes(cluster, state.reports, isCurrent, api);
-  showLastMove(readings.body("events"), Date.now() + state.clockOffsetMs);
+  showLastMove(readings.body("events"), clusterNowMs());
   showCardAges(readings);
   dialog.showStatus();
 }

@@ -4,7 +4,7 @@
 // It uses a canvas to stay fast with a thousand executors. A readout describes the selected cell,
 // and Enter or a click opens it.
 
-import { fleetUnit, formatCount, formatHold, formatInteger, formatNumber, formatPercent, unitFor } from "./format.js";
+import { fleetUnit, formatCount, formatHold, formatInteger, formatNumber, formatPercent, hottestFirst, unitFor } from "./format.js";
 import { byId, el, renderList, setText } from "./dom.js";
 import { hasPools } from "./pools.js";
 
@@ -45,11 +45,10 @@ export class PlacementMap {
     if (!placement) return this.#clear();
     this.#failing = new Set(placement.executors.flatMap((executor) => executor.failing_cells ?? []));
     setText(byId("map-warm"), placement.high_mark === null ? "over 10 % above the best possible" : "above the high mark");
-    this.#columns = [...placement.executors].sort((a, b) =>
-      compare(a.pool, b.pool) || b.utilisation - a.utilisation || compare(a.executor, b.executor));
+    const byUse = hottestFirst(placement);
+    this.#columns = byUse.toSorted((a, b) => compare(a.pool, b.pool));
     this.#groups = groupByPool(this.#columns, placement);
     const { format } = fleetUnit(placement);
-    const byUse = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
     const describe = ({ executor, utilisation }) => `${executor} at ${format(utilisation)}`;
     const summary = placement.executors.length === 0
       ? "No executor is running."

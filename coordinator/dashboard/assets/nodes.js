@@ -16,6 +16,11 @@ export function recordReport(reports, cluster, name, report) {
   }
 }
 
+/** The node that gets the page's requests. Just after a switch, `cluster` is still that of the node before. */
+export function connectedNode(cluster, api) {
+  return cluster.nodes.find((node) => node.api === api.url)?.node ?? cluster.node;
+}
+
 /** List a node's faults. `reports` holds the cluster status from each node, by name. */
 export function faultsOf(name, reports) {
   const all = [...reports.values()];
@@ -29,7 +34,7 @@ export function faultsOf(name, reports) {
     own?.is_outvoted && "is outvoted and out of service (see ShardCoordinatorDiverged in the runbook)",
     otherState.length > 0 && `has a different state than ${otherState.join(", ")}`,
     own?.storage_fault && `cannot write its journal: ${own.storage_fault}`,
-    ...own?.config_faults ?? [],
+    ...own?.config_faults.filter((fault) => !own.rejected_clients?.includes(fault)) ?? [],
     ...own?.warnings ?? [],
     otherTokens.length > 0 && `lists different tokens than ${otherTokens.map((report) => report.node).join(", ")}`,
     missing.length > 0 && `clients use missing namespaces: ${missing.join(", ")} ` +
@@ -45,7 +50,7 @@ export function showNodes(cluster, reports, isCurrent, api) {
   setVisible(byId("nodes-card"), nodes.length > 0);
   setText(byId("advice"), isAlone ? `Open this page at ${advertisedUrl} to let it check the other nodes and fail over.` : "");
   renderList(byId("nodes"), nodes, createRow, (row, node) => {
-    const isConnected = isCurrent && node.node === cluster.node;
+    const isConnected = isCurrent && node.node === connectedNode(cluster, api);
     const isLost = (isCurrent && !node.is_reachable) || (node.api !== null && api.isLost(node.api) && !isConnected);
     const state = isLost ? "unreachable" : isCurrent ? node.role : "unknown";
     const [name, role, contact, storage, dashboard, health] = row.cells;
@@ -63,7 +68,7 @@ export function showNodes(cluster, reports, isCurrent, api) {
     const report = isCurrent && !isLost ? reports.get(node.node) : null;
     const faults = faultsOf(node.node, reports).map((fault) => (isCurrent ? fault : `last known: ${fault}`));
     const lines = faults.length > 0 ? faults : [report ? "no faults" : "unknown"];
-    renderList(health, [...lines, ...report?.notices ?? []], () => el("div"), setText);
+    renderList(health, [...lines, ...report?.rejected_clients ?? [], ...report?.notices ?? []], () => el("div"), setText);
     health.classList.toggle("bad", faults.length > 0);
   }, (node) => node.node);
 }

@@ -1,6 +1,8 @@
 // The API counts a shard at its next owner from the start of its handoff, as the balancer does. The
 // owner may run it for minutes after that, so the page shows it there.
 
+const ROUNDING = 1.000001;
+
 /** The placement with each shard at its present owner, also in the figures of the whole fleet. */
 export function atOwners(placement) {
   const executors = placement.executors.map((executor) => ({ ...executor, ...executor.owned }));
@@ -13,8 +15,14 @@ export function atOwners(placement) {
   };
 }
 
-/** A point of the series with each shard at the owner that it had then. */
-export const pointAtOwners = (point) => ({ ...point, ...point.owned });
+/**
+ * A point of the series with each shard at the owner that it had then. A large namespace's bound comes
+ * from its last plan, which leaves out draining executors. Above the hottest, it is no bound for this point.
+ */
+export function pointAtOwners(point) {
+  const { hottest, best_possible: best } = { ...point, ...point.owned };
+  return { ...point, ...point.owned, best_possible: best > hottest * ROUNDING ? null : best };
+}
 
 /** The hottest, mean and coldest utilisation of these executors, and the spread, which is weighted by capacity. */
 export function fleetFigures(executors) {

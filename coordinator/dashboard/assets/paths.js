@@ -11,6 +11,7 @@ export const paths = {
   plan: (namespace) => `${base(namespace)}/balance/plan`,
   capacity: (namespace) => `${base(namespace)}/balance/capacity`,
   drains: (namespace) => `${base(namespace)}/drains`,
+  parked: (namespace) => `${base(namespace)}/shards?state=parked&limit=500`,
   jobs: (namespace) => `${base(namespace)}/jobs`,
   job: (namespace, name) => `${base(namespace)}/jobs/${encodeURIComponent(name)}/shards`,
   events: (namespace, limit) => `${base(namespace)}/events?limit=${limit}`,

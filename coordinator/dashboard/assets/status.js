@@ -9,7 +9,7 @@ import { shardctl } from "./commands.js";
 import { byId, setText, setVisible } from "./dom.js";
 import { EVENTS_WAIT_S, isCutOff } from "./feed.js";
 import { formatDuration, formatTime, humanize } from "./format.js";
-import { faultsOf } from "./nodes.js";
+import { connectedNode, faultsOf } from "./nodes.js";
 import { LIVE_MS } from "./readings.js";
 
 /**
@@ -62,10 +62,11 @@ function describeError(error) {
 
 /** The status of a page whose data is current. */
 export function describeLive(cluster, reports, api) {
-  const label = `Live, connected to ${cluster.node}`;
+  const node = connectedNode(cluster, api);
+  const label = `Live, connected to ${node}`;
   const fault = describeFault(cluster, reports, api);
   if (fault) return { level: "bad", label, message: fault };
-  const message = api.url === PAGE_URL ? "" : `The node that served this page was unavailable. Switched to ${cluster.node}.`;
+  const message = api.url === PAGE_URL ? "" : `The node that served this page was unavailable. Switched to ${node}.`;
   return { level: "live", label, message };
 }
 
@@ -92,7 +93,7 @@ export function showStatus(pill, banner, { level, label, message = "" }) {
 }
 
 // The age from which a card shows its time. A calculation is not repeated after an event, so it always does.
-const CARD_LIVE_MS = { jobs: LIVE_MS, series: LIVE_MS, events: LIVE_MS + 1000 * EVENTS_WAIT_S, plan: 0, capacity: 0 };
+const CARD_LIVE_MS = { jobs: LIVE_MS, parked: LIVE_MS, series: LIVE_MS, events: LIVE_MS + 1000 * EVENTS_WAIT_S, plan: 0, capacity: 0 };
 
 /** Some cards are read less often than "Live" requires, so they show their own time. */
 export function showCardAges(readings) {

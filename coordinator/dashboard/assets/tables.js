@@ -1,9 +1,9 @@
 // Renders API responses as tables: executors, events, plan and capacity.
 
-import { REMOVALS, formatRoute, formatWhy } from "./events.js";
+import { REMOVALS, formatRoute, formatWhy, isOperatorAction } from "./events.js";
 import {
   fleetUnit, formatCount, formatDuration, formatEventWord, formatInteger, formatNumber, formatPercent,
-  formatTime, formatUse, humanize, unitFor,
+  formatTime, formatUse, hottestFirst, humanize, unitFor,
 } from "./format.js";
 import { blankRow, byId, el, link, renderList, setText, setVisible, setWidth } from "./dom.js";
 import { hasPools } from "./pools.js";
@@ -41,7 +41,7 @@ export class ExecutorsTable {
       this.#draw();
       return;
     }
-    this.#rows = [...placement.executors].sort((a, b) => b.utilisation - a.utilisation);
+    this.#rows = hottestFirst(placement);
     this.highMark = placement.high_mark ?? 1;
     const hasCapacity = placement.executors.some((executor) => executor.has_capacity);
     setText(byId("executors-recent"), hasCapacity ? "Recent utilisation" : "Recent load");
@@ -197,7 +197,7 @@ export class EventsTable {
 const EVENT_FILTERS = {
   all: () => true,
   moves: (event) => MOVES.has(event.kind) || (REMOVALS.has(event.kind) && event.count > 0),
-  actions: (event) => event.by !== "" && event.by !== "coordinator",
+  actions: isOperatorAction,
   other: (event) => !MOVES.has(event.kind),
 };
 const MOVES = new Set(
@@ -229,8 +229,10 @@ export function showPlan(plan, placement, absence) {
   setVisible(byId("plan-table"), plan.moved.length > 0);
 }
 
-export function showCapacity(report, hasLimits, absence) {
+export function showCapacity(report, placement, absence) {
+  setText(byId("capacity-scope"), report && placement ? describeScope(placement) : "");
   if (!report) return showAbsence("capacity", absence);
+  const hasLimits = placement?.pools.length > 0;
   const { format } = unitFor(report.has_capacity, report.high_mark);
   const caveat = report.lower_bound
     ? ` Real demand is higher, because no time is left on ${report.saturated.join(", ")}.` : "";
@@ -250,6 +252,13 @@ export function showCapacity(report, hasLimits, absence) {
       setVisible(row.lastChild, hasWaiting);
       cells.forEach((text, index) => setText(row.cells[index], text));
     });
+}
+
+// The table counts only the executors that may get shards, although others may still run some.
+function describeScope({ executors }) {
+  const closed = executors.filter((one) => !one.may_receive && one.shards > 0);
+  if (closed.length === 0) return "";
+  return closed.every((one) => one.status === "draining") ? "after the drain" : "without the executors that get no shards";
 }
 
 function describeNeed(report, hasLimits, format) {

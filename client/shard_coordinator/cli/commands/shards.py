@@ -3,6 +3,7 @@
 import re
 import sys
 from collections.abc import Callable, Mapping
+from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, Literal
 
@@ -40,6 +41,7 @@ HISTORY: Final = output.TableLayout(
         output.field_column("by"),
         output.field_column("reason"),
         output.field_column("detail"),
+        output.Column("UNTIL", lambda row: row.get("until"), needs="until"),
     ),
 )
 
@@ -48,6 +50,7 @@ LOOKUPS: Final = output.TableLayout(
 )
 STDIN_BYTES_MAX: Final = 1 << 20  # the node's limit for a list of keys
 _ERRORS_MAX: Final = 10
+_VARIANTS_MAX: Final = 3  # errors with one pattern that are listed apart, as on the dashboard
 
 
 @click.group()
@@ -141,19 +144,27 @@ async def list_(
 
 def _group_by_error(rows: list[output.Row]) -> list[list[output.Row]]:
     """Group the shards, commonest error first."""
-    groups: dict[str, list[output.Row]] = {}
+    by_pattern: dict[str, dict[str, list[output.Row]]] = {}
     for row in rows:
-        error = row.get("last_error") or {}
-        pattern = error.get("pattern", "")
-        groups.setdefault(pattern, []).append(row)
-    return sorted(groups.values(), key=len, reverse=True)
+        variants = by_pattern.setdefault((row.get("last_error") or {}).get("pattern", ""), {})
+        variants.setdefault(_error_text(row), []).append(row)
+    groups = list[list[output.Row]]()
+    for variants in by_pattern.values():
+        are_few = len(variants) <= _VARIANTS_MAX
+        groups += variants.values() if are_few else [[*chain.from_iterable(variants.values())]]
+    return sorted(groups, key=len, reverse=True)
+
+
+def _error_text(row: output.Row) -> str:
+    return str((row.get("last_error") or {}).get("error", "no error is known"))
 
 
 def _print_errors(groups: list[list[output.Row]]) -> None:
     """Print each group's whole error. This comes last, so that it stays on the screen."""
     for group in groups[:_ERRORS_MAX]:
-        error = (group[0].get("last_error") or {}).get("error", "no error is known")
-        print_status(f"{len(group)} shard(s): {error}")
+        error, *others = map(_error_text, group)
+        example = f", such as {group[0]['key']}" if any(one != error for one in others) else ""
+        print_status(f"{len(group)} shard(s){example}: {error}")
     if others := sum(map(len, groups[_ERRORS_MAX:])):
         print_status(f"{others} shard(s) have other errors")
 
@@ -303,7 +314,7 @@ async def drain(
 ) -> int:
     """Park a shard: stop it and leave it unassigned until `undrain`.
 
-    Repeating a park replaces its expiry, or removes it if the repeat has none.
+    Repeating a park replaces its reason and its expiry. A repeat without an expiry removes it.
 
     In an open namespace, `--create` parks a key that has no shard. Without it, such a key is an
     error, so that you notice a mistyped one. The new shard counts toward `max_shards`. As if a
@@ -327,21 +338,34 @@ async def drain(
 
 
 def _register_action(
-    verb: Literal["unpin", "undrain"], message: str, help_text: str, aliases: tuple[str, ...] = ()
+    verb: Literal["unpin", "undrain"],
+    describe: Callable[[ShardView], str],
+    help_text: str,
+    aliases: tuple[str, ...] = (),
 ) -> None:
     async def body(session: Session, key: str | None, key_option: str | None, reason: str) -> None:
         target = _resolve_key(key, key_option)
         call = calls.shard_verb(session.namespace, target, verb, {"reason": reason})
-        await session.change(call, "key", f"{target} {message}", unless=" was not ")
+        await session.change(call, "key", describe, unless=" was not ")
 
     body.__doc__ = help_text
     reason = click.option("--reason", default="", help="Reason to record in the event log.")
     command(shard, verb, aliases=aliases, is_change=True)(_key_options(reason(body)))
 
 
-_register_action("unpin", "is no longer pinned", "Let the balancer move a shard again.")
+def _describe_undrain(view: ShardView) -> str:
+    is_failing = view.failures or view.strikes  # the end of a park clears its strikes
+    return f"{view.key} is retried now" if is_failing else f"{view.key} is no longer parked"
+
+
 _register_action(
-    "undrain", "is no longer parked", "Let a parked shard run again.", aliases=("unpark",)
+    "unpin", lambda view: f"{view.key} is no longer pinned", "Let the balancer move a shard again."
+)
+_register_action(
+    "undrain",
+    _describe_undrain,
+    "Let a parked shard run again, or retry a failing one at once.",
+    aliases=("unpark",),
 )
 
 

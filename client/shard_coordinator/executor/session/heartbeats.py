@@ -281,6 +281,7 @@ class HeartbeatSender:
             sent_at, renewal.lease_ttl_s, self.interval_s, cursor, renewal.not_renewed
         )
         self._runner.give_up(renewal.give_up)
+        self._runner.retry(renewal.retry)
         for participant in self._runner.participants:
             participant.follow(heartbeat, renewal)
         self.joined.set()

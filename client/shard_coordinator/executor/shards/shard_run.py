@@ -86,6 +86,7 @@ class ShardRun:
         self._is_kept_by_pin = False
         self._started_at = NEVER
         self._restart: asyncio.Task[None] | None = None
+        self._delay_ended: asyncio.Event | None = None  # that of the last restart
         self._wait: WorkWait | None = None
         self._alarm: Final = Alarm(lambda: on_change(self))
 
@@ -227,7 +228,7 @@ class ShardRun:
 
     async def _start_again(self, ended: Run, delay_s: float) -> None:
         while self.stage is not Stage.STOPPING:
-            await asyncio.sleep(delay_s)
+            await self._wait_out(delay_s)
             for run in self._runs:
                 await run.wait()
             await self.handle.activity.wait_until(self._may_restart)
@@ -247,6 +248,16 @@ class ShardRun:
                 if self._wait is not None:
                     self._wait.follow_task()
                 return
+
+    async def _wait_out(self, delay_s: float) -> None:
+        ended = self._delay_ended = asyncio.Event()
+        with contextlib.suppress(TimeoutError):
+            await asyncio.wait_for(ended.wait(), delay_s)
+
+    def end_restart_delay(self) -> None:
+        """Begin the next attempt now, if the shard waits for one."""
+        if self._delay_ended is not None:
+            self._delay_ended.set()
 
     def _may_restart(self) -> bool:
         if self.is_task_finished:

@@ -9,7 +9,7 @@ from coordinator.core.placement.fleet_summary import (
     build_fleet,
     load_distribution,
 )
-from coordinator.core.placement.owned_loads import owned_loads
+from coordinator.core.placement.owned_loads import owned_loads, with_loaded_open
 from coordinator.core.planner import FleetStats, ShardLoads, fleet_stats, run_to_completion
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.state.namespace import NamespaceState
@@ -87,7 +87,8 @@ def _bound(namespace: NamespaceState, soft: SoftState, fleet: Fleet) -> float | 
         keys = held_keys(namespace, executor, leaving)
         loads = [fleet.mean if load is None else load for load in soft.loads.loads_of(keys)]
         held[executor] = ShardLoads.of(keys, loads)
-    bound = run_to_completion(pooled_bound(fleet.executors, held))
+    executors = with_loaded_open(namespace, soft, fleet.executors, fleet.loads)
+    bound = run_to_completion(pooled_bound(executors, held))
     return bound.max if fleet.open_executors else None
 
 

@@ -46,6 +46,8 @@ class FailureSeries:
     """Whether a block has failed, and none has succeeded since. The next may be days away."""
     may_have_worked: bool
     """Whether the last attempt may have done work, which a park would stop."""
+    is_unclear: bool
+    """Whether the last attempt ran for long, and nothing shows whether it worked."""
     has_worked: bool
     """Whether a block is known to have succeeded under this epoch."""
     is_recurring: bool
@@ -91,6 +93,8 @@ class TaskFailureTracker:
         self.evidence: dict[str, dict[Signal, Evidence]] = {}
         """By executor that reports failures. The silence of the others proves nothing."""
         self.stop_orders: dict[str, StopOrder] = {}
+        self.retry_orders: dict[str, dict[str, int]] = {}
+        """By executor, the keys and epochs to restart at once. The next response takes them."""
         self.tests: set[str] = set()
         """The shards that were given up only to see whether they work elsewhere."""
         self.failures_total = 0
@@ -181,6 +185,7 @@ class TaskFailureTracker:
         self._series.pop(executor, None)
         self._failing_counts.pop(executor, None)
         self.evidence.pop(executor, None)
+        self.retry_orders.pop(executor, None)
         self.scheduled.pop(executor, None)
 
     def of_executor(self, executor: str) -> Mapping[str, FailureSeries]:
@@ -269,6 +274,7 @@ def _updated(
         signal=signal,
         needs_success=report.needs_job,
         may_have_worked=report.may_have_worked or is_unclear,
+        is_unclear=is_unclear,
         has_worked=report.worked_before or report.did_work is True,
         is_recurring=report.count > 1 and not report.did_work,
     )

@@ -133,9 +133,10 @@ def _describe(seen: Observation, shards: list[Shard]) -> tuple[str, str]:
 
 
 def _keeps_restarting(series: FailureSeries) -> bool:
+    """A task that has outlasted its quick failures is repaired, unless a block must show that."""
     if series.signal is Signal.TASK or not series.is_recurring:
         return False
-    return series.count >= RESTARTS_MIN and (series.may_have_worked or series.needs_success)
+    return series.count >= RESTARTS_MIN and (series.is_unclear or series.needs_success)
 
 
 def broken_shards(seen: Observation) -> Iterator[Finding]:
