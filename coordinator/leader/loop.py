@@ -158,16 +158,17 @@ class LeaderLoop:
             self._leadership_changed(is_leader=True, term=self.term)
 
     async def _hand_over(self) -> None:
-        """Offer leadership to each peer in turn, until cancelled.
+        """Offer leadership to each peer that is not known to be outvoted, until cancelled.
 
         An outvoted node may still win an election, because its log can be the only complete one.
         Starting at the term keeps two outvoted nodes from always choosing each other.
         """
         consensus = self._store.consensus
         for attempt in itertools.count(self.term):
-            if peers := consensus.status().peers:
+            names = (peer.name for peer in consensus.status().peers)
+            if peers := [name for name in names if name not in consensus.outvoted_peers]:
                 with contextlib.suppress(ConsensusError):
-                    await consensus.transfer_leadership(peers[attempt % len(peers)].name)
+                    await consensus.transfer_leadership(peers[attempt % len(peers)])
             await asyncio.sleep(TICK_S)
 
     async def stop(self) -> None:
