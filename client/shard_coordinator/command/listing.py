@@ -20,7 +20,7 @@ _log: Final = logging.getLogger("shard_coordinator.command")
 _Failure = tuple[int, int]  # the number of a pipeline's stage, and its exit status
 _Row = tuple[str | None, str | None]  # a key and its version
 
-_NULLS: Final = frozenset({"NULL", "null", r"\N"})
+_NULLS: Final = frozenset({"", "NULL", "null", r"\N"})
 _OUTPUT_BYTES_MAX: Final = 256 << 20  # a million keys of the greatest length
 _COLUMN_NAME: Final = re.compile(r"(?i)(\w+_)?(id|key|name|slug)s?|tenants")
 # Unlike `pipefail`, this tells the stages apart.
@@ -128,8 +128,9 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
     printed = text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
     if number := find_marked(printed):
         _log.warning("listed_key_skipped hint=line %d of --shards-from %s", number, MARK_PROBLEM)
-    lines = [line for line in map(str.strip, printed) if line]
-    if lines and (decoration := _find_decoration(lines, shell_command)):
+    lines = [line for line in map(str.rstrip, printed) if line]
+    with_key = [line.lstrip() for line in lines if line.partition("\t")[0].strip()]
+    if with_key and (decoration := _find_decoration(with_key, shell_command)):
         raise ValueError(
             f"--shards-from printed a table, with the line {decoration[:40]!r}; print only rows,"
             " as with `psql -XqAt`, `mysql -NB` or `sqlite3 -tabs -noheader`"
@@ -139,7 +140,7 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
 
 def _parse_line(line: str) -> _Row:
     key, _, version = line.partition("\t")
-    key = key.rstrip()
+    key = key.strip()
     return None if key in _NULLS or find_marked([key]) else key, version or None
 
 

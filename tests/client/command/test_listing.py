@@ -12,10 +12,14 @@ QUERY = 'mysql -e "SELECT t.id FROM tenants t"'
     [
         (b"a|1\nb,2\nc 3\n-\n", dict.fromkeys(["a|1", "b,2", "c 3", "-"])),
         (
-            b"a\t2026-01-01 10:00\r\nb \tx\ty\n\tc\t\n",
+            b"a\t2026-01-01 10:00\r\nb \tx\ty\n c\t\n",
             {"a": "2026-01-01 10:00", "b": "x\ty", "c": None},
         ),
         (b"name\nNULL\nnull\n\\N\n", {"name": None, None: None}),
+        (b"a\t1\n\t2\n", {"a": "1", None: "2"}),
+        (b"  \t2\r\na\t1\r\n\t\r\n", {None: "2", "a": "1"}),
+        (b"\tid\n\t--\na\n", {None: "--", "a": None}),
+        ("\t2\n".encode("utf-8-sig"), {None: "2"}),
         ("é\r\n".encode("utf-16"), {"é": None}),
     ],
 )
