@@ -10,6 +10,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
+from coordinator.api.admin.import_rows import complete_row, has_expired, is_parked_by_operator
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.namespaces import check_policy, check_size
 from coordinator.api.admin.route_table import RouteTable
@@ -271,17 +272,23 @@ def _import_command(ctx: RequestContext[ImportRequest]) -> ImportShards:
         raise ApiError("conflict", deleted[0])
     fields = origin_fields(ctx)
     until_ms = fields["at_ms"] + round(ctx.body.join_timeout_s * 1000)
-    return ImportShards(**fields, shards=_imported(ctx.body.shards), wait_until_ms=until_ms)
+    rows = _imported(ctx.body.shards)
+    shards = tuple(complete_row(ctx.namespace, row, fields["at_ms"]) for row in rows)
+    return ImportShards(**fields, shards=shards, wait_until_ms=until_ms)
 
 
 def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
     namespace, rows = ctx.namespace, {row.key: row for row in ctx.body.shards}
-    created = preferred = owned_elsewhere = 0
+    created = preferred = owned_elsewhere = expired_parks = kept_park_reasons = 0
     at_ms = ctx.app.clock.wall_ms()
     for key, row in rows.items():
         shard = namespace.shards.get(key)
         created += shard is None
-        if row.executor is None or row.parked is not None:
+        is_parked = row.parked is not None and not has_expired(row.parked_until_ms, at_ms)
+        expired_parks += row.parked is not None and not is_parked
+        if is_parked and row.parked and shard is not None and is_parked_by_operator(shard):
+            kept_park_reasons += row.parked != shard.note
+        if row.executor is None or is_parked:
             continue
         if shard is None or takes_preference(shard):
             preferred += 1
@@ -295,9 +302,10 @@ def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
         absent_executors=sorted(named.difference(namespace.executors)),
         room=max(0, namespace.info.policy.max_shards - len(namespace.shards)),
         expired_pins=sum(
-            bool(row.pin) and row.pin_until_ms is not None and row.pin_until_ms <= at_ms
-            for row in rows.values()
+            bool(row.pin) and has_expired(row.pin_until_ms, at_ms) for row in rows.values()
         ),
+        expired_parks=expired_parks,
+        kept_park_reasons=kept_park_reasons,
     )
 
 

@@ -146,3 +146,5 @@ class ImportResponse(Struct, frozen=True, kw_only=True):
     expired_pins: int = 0  #: Number of pins that are skipped because they have expired.
     pinned: dict[str, PinnedTotal] = {}
     """In a preview with ceilings, the totals by pin target, including the earlier batches."""
+    expired_parks: int = 0  #: Number of parks that are skipped because they have expired.
+    kept_park_reasons: int = 0  #: Number of existing parks that keep a different reason.

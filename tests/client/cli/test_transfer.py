@@ -125,6 +125,21 @@ async def test_an_expired_pin_is_not_reported_as_imported(shardctl, tmp_path):
     assert result.warnings == ["warning: skipping 1 expired pin"]
 
 
+async def test_parks_that_are_not_applied_as_written_are_reported(shardctl, tmp_path):
+    file = tmp_path / "parks.csv"
+    file.write_text("key,parked,park_reason\nb,true,repair\nc,true,repair\nd,true,repair\n")
+    await shardctl(f"shard import {file}")
+    file.write_text(
+        "key,executor,parked,park_reason,parked_until\n"
+        "a,e1,true,,2020-01-01T00:00Z\nb,,true,unpaid,\nc,,true,repair,\nd,,true,,\n"
+    )
+    result = await shardctl(f"shard import {file}")
+    assert "1 new, 1 with a preferred owner, 0 pinned, 3 parked" in result.err
+    expired, kept = result.warnings
+    assert expired == "warning: skipping 1 expired park"
+    assert "ignoring the park_reason of 1 shard" in kept
+
+
 @pytest.mark.parametrize("encode", [bytes, gzip.compress], ids=["plain", "gzip"])
 async def test_an_export_replaces_an_export_but_not_a_backup(shardctl, tmp_path, encode):
     file = tmp_path / "file"

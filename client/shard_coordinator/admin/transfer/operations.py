@@ -384,6 +384,8 @@ async def import_shards(
         absent_executors=sorted({name for p in previews for name in p.absent_executors}),
         room=previews[-1].room,
         expired_pins=sum(preview.expired_pins for preview in previews),
+        expired_parks=sum(preview.expired_parks for preview in previews),
+        kept_park_reasons=sum(preview.kept_park_reasons for preview in previews),
     )
     if result.created > result.room:
         detail = f"{result.created} new shards, but max_shards leaves room for {result.room}"

@@ -15,7 +15,7 @@ class ShardRecord(Struct, frozen=True, gc=False, omit_defaults=True):
     executor: str | None = None  # the owner; on import, a preference for an unassigned shard
     load: float | None = None
     pin: str | None = None  # the executor that it is pinned to; "" removes the pin
-    pin_reason: str = ""
+    pin_reason: str = ""  # on import, "" changes nothing
     pin_until_ms: int | None = None
     parked: str | None = None  # the reason, if it is parked
     temporary: bool | None = None  # whether it can time out; by default a new shard cannot
@@ -31,6 +31,8 @@ class ImportReport(Struct, frozen=True):
     absent_executors: list[str]  # named in the import, but not joined
     room: int  # how many new shards `max_shards` allowed before the import
     expired_pins: int = 0  # pins that were skipped
+    expired_parks: int = 0  # parks that were skipped
+    kept_park_reasons: int = 0  # shards that were already parked, and keep that park's reason
 
 
 class Progress(Struct, frozen=True):

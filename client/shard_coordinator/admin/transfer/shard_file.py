@@ -37,6 +37,12 @@ _EXECUTOR: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:@-]{0,127}")
 _TICKS: Final = ("x", "X")
 _MISSING: Final = frozenset({"", "-", "NULL", "null", "None", "N/A", "n/a", "NA", "#N/A", "\\N"})
 
+_REASONS: Final = ("pin_reason", "park_reason")
+_DETAILS: Final = {
+    "pinned": ("pin_reason", "pinned_until"),
+    "parked": ("park_reason", "parked_until"),
+}
+
 _Fields = Mapping[str, Any]
 
 
@@ -46,14 +52,19 @@ def parse_shards(text: str, name: str) -> tuple[list[ShardRecord], list[str]]:
     is_json = re.match(r"\s*((#|//|```).*\n\s*)?(\{|\[\s*[{\]]|$)", text)
     records: dict[str, ShardRecord] = {}
     unknown: set[str] = set()
+    ignored: dict[str, str] = {}  # by column, its first place
     for place, fields in _json_rows(text, name) if is_json else _csv_rows(text, name, notes):
         try:
             record = _record(fields)
+            for column in _unused_details(fields, record):
+                ignored.setdefault(column, place)
         except ValueError as error:
             raise BadFile(f"{name}, {place}: {error}") from None
         if records.setdefault(record.key, record) is not record:
             raise BadFile(f"{name}, {place}: the key {record.key!r:.60} appears twice; keep one")
         unknown.update(fields.keys() - COLUMNS)
+    for column, place in ignored.items():
+        notes.append(f"ignored {column} beside false, first in {place}")
     if unknown:
         notes.append(f"ignored the unknown columns {', '.join(sorted(unknown))}")
     if not records:
@@ -66,8 +77,8 @@ def _csv_rows(text: str, name: str, notes: list[str]) -> Iterator[tuple[str, _Fi
     notes += sheet.notes
     for row in sheet.rows:
         fields: dict[str, Any] = {column: sheet.text(row, column) for column in sheet.columns}
-        for column in ("executor", "load", "pinned"):
-            if sheet.cell(row, column).strip() in _MISSING:
+        for column in COLUMNS[1:]:
+            if column not in _REASONS and sheet.cell(row, column).strip() in _MISSING:
                 fields[column] = None
         if fields["load"] is not None:
             fields["load"] = sheet.number(row, "load")
@@ -111,11 +122,25 @@ def _record(fields: _Fields) -> ShardRecord:
         executor=executor,
         load=_load(fields.get("load")),
         pin=pin,
-        pin_reason=_text(fields, "pin_reason"),
+        pin_reason="" if pin is None else _text(fields, "pin_reason"),
         pin_until_ms=_time_ms(fields, "pinned_until"),
         parked=_text(fields, "park_reason") if is_parked else None,
         parked_until_ms=parked_until_ms if is_parked else None,
     )
+
+
+def _unused_details(fields: _Fields, record: ShardRecord) -> Iterator[str]:
+    """Yield the filled columns of a pin or park that the row denies. Raises if it says neither."""
+    for flag, is_set in (("pinned", bool(record.pin)), ("parked", record.parked is not None)):
+        for column in () if is_set else _DETAILS[flag]:
+            if _text(fields, column).strip() in _MISSING:
+                continue
+            if _flag(fields, flag) is None:
+                raise ValueError(
+                    f"{record.key!r:.60} has a {column}, but is not {flag}: set {flag} to true,"
+                    f" or leave {column} empty"
+                )
+            yield column
 
 
 def _text(fields: _Fields, column: str) -> str:

@@ -78,3 +78,41 @@ async def test_imported_loads_guide_placement_and_survive_an_election():
         assert cluster.owners() == {"heavy": "e1", "a": "e2", "b": "e2", "c": "e2"}
         await cluster.elect()
         assert waiting in await operator.export_shards(NAMESPACE)
+
+
+LATER_MS = 4_000_000_000_000
+
+
+@pytest.mark.parametrize(
+    ("given", "changed"),
+    [
+        ({"parked": ""}, {}),
+        ({"parked": "repair"}, {}),
+        ({"parked": "", "parked_until_ms": LATER_MS + 1}, {"parked_until_ms": LATER_MS + 1}),
+        ({"pin": "e1"}, {}),
+        ({"pin": "e2"}, {"pin": "e2"}),
+        ({"pin": "e1", "pin_reason": "disk"}, {"pin_reason": "disk"}),
+        ({"pin": "e1", "pin_until_ms": LATER_MS + 1}, {"pin_until_ms": LATER_MS + 1}),
+        ({"pin": ""}, {"pin": None, "pin_reason": "", "pin_until_ms": None}),
+    ],
+)
+async def test_an_omitted_reason_or_expiry_changes_nothing(given, changed):
+    pin = {"pin": "e1", "pin_reason": "cache", "pin_until_ms": LATER_MS}
+    before = pin | {"parked": "repair", "parked_until_ms": LATER_MS}
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        for fields in (before, given):
+            await operator.import_shards(NAMESPACE, [ShardRecord("a", **fields)])
+        [record] = await operator.export_shards(NAMESPACE)
+        assert {name: getattr(record, name) for name in before} == before | changed
+
+
+@pytest.mark.parametrize(
+    "fields", [{"pin_reason": "cache"}, {"pin_until_ms": LATER_MS}, {"parked_until_ms": LATER_MS}]
+)
+async def test_a_reason_or_expiry_without_its_pin_or_park_is_refused(fields):
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        with pytest.raises(errors.Invalid, match=r"shard 'b' has a .* also set"):
+            await operator.import_shards(NAMESPACE, [ShardRecord("a"), ShardRecord("b", **fields)])
+        assert await operator.export_shards(NAMESPACE) == []

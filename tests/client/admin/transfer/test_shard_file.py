@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shard_coordinator import BadFile, ShardRecord
-from shard_coordinator.admin.transfer.shard_file import parse_shards, to_csv, to_json_lines
+from shard_coordinator.admin.transfer.shard_file import COLUMNS, parse_shards, to_csv, to_json_lines
 from shard_coordinator.admin.transfer.sheet import read_text
 
 PLAIN = "key,executor,load,pinned\nzoë,e1,1234.5,true\n007,,0.25,\n"
@@ -83,6 +83,10 @@ def test_every_form_of_the_same_list_gives_the_same_records(data):
         ('key\na\n"b\nc\n', "row 3: .* check the quotes"),
         ("key,pinned\na,yes\n", "row 2: .* needs an executor"),
         ("key,executor,pinned\na,e1,maybe\n", "row 2: pinned must be true or false"),
+        ("key,park_reason\na,\nb,unpaid\n", "row 3: 'b' has a park_reason, but is not parked"),
+        ("key,parked,parked_until\na,,2099-01-31T12:00Z\n", "row 2: .* set parked to true"),
+        ("key,executor,pin_reason\na,e1,cache\n", "row 2: .* set pinned to true"),
+        ('{"key": "a", "pinned_until": "2099-01-31T12:00Z"}', "line 1: .* is not pinned"),
         ("key,executor\na,my host\n", "row 2: .* not an executor name"),
         (PLAIN.encode("cp1252"), "row 2: not valid UTF-8"),
         ("key\na\n".encode("utf-8-sig") * 2, "row 3: .* byte order mark"),
@@ -106,6 +110,18 @@ def test_skipped_rows_and_columns_are_reported():
     records, notes = parse_with_notes("key,load,exector\nsum,1\n's-Gravenhage,2\nTotal,3\n")
     assert [record.key for record in records] == ["sum", "'s-Gravenhage"]
     assert notes == ["skipped the total in row 4", "ignored the unknown columns exector"]
+
+
+def test_details_beside_false_are_reported_once():
+    records, notes = parse_with_notes("key,parked,park_reason\na,true,x\nb,false,paid\nc,no,paid\n")
+    assert [record.parked for record in records] == ["x", None, None]
+    assert notes == ["ignored park_reason beside false, first in row 3"]
+
+
+@pytest.mark.parametrize("null", ["", " ", "NULL", "\\N", "-", "#N/A"])
+def test_a_null_in_any_column_pins_and_parks_nothing(null):
+    [record] = parse(",".join(COLUMNS) + "\na" + f",{null}" * (len(COLUMNS) - 1))
+    assert (record.pin, record.pin_until_ms, record.parked) == (None, None, None)
 
 
 CHANGED_BY_SPREADSHEETS = [
