@@ -135,8 +135,9 @@ lint: setup ## check lint rules and formatting with ruff
 	@$(BIN)/ruff check . && $(BIN)/ruff format --check .
 
 lint-js: ## check the dashboard's JavaScript with ESLint (needs npm)
-	@npm ci --silent --no-audit --no-fund --ignore-scripts --prefix tests/dashboard
-	@tests/dashboard/node_modules/.bin/eslint --config tests/dashboard/eslint.config.mjs coordinator/dashboard/assets
+	@mkdir -p build/eslint && cp tests/dashboard/package*.json tests/dashboard/eslint.config.mjs build/eslint
+	@npm ci --silent --no-audit --no-fund --ignore-scripts --prefix build/eslint
+	@build/eslint/node_modules/.bin/eslint --config build/eslint/eslint.config.mjs coordinator/dashboard/assets
 
 types: setup ## check types with mypy, and the import rules between layers
 	@$(BIN)/mypy && $(BIN)/lint-imports
