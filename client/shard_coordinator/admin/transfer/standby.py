@@ -1,10 +1,14 @@
 """Decides when a restore must leave a namespace's executors alone, and explains why.
 
-A standby forgets its executors, and starts their shards after one lease. That is safe only if they
-stop with their leases. With `on_lease_loss = "continue"` they do not, and only the mass-failure
-hold keeps their shards from running twice. Another cluster's backup says that the fleet has moved
-there. The cluster's own backup says nothing about the fleet, so it must not end that hold, either
-by making a standby or by bringing back an earlier policy.
+A restore can make the namespace a *standby*: it forgets its executors, and gives their shards to
+new ones after one lease. That is safe only if the old executors stop when their leases end. With
+`on_lease_loss = "continue"` they keep running, and only the pause after a mass failure (the *hold*)
+keeps their shards from running twice.
+
+An operator who restores another cluster's backup is switching the service between clusters, and the
+manual has them stop the old executors first. An operator who restores this cluster's own backup may
+only want to undo a change, while its executors are cut off but alive. That restore must therefore
+not end the hold. It could do so by making a standby, or by bringing back an earlier policy.
 """
 
 from typing import Any, Final
@@ -28,12 +32,12 @@ _HOLD_FIELDS: Final = (
 )
 
 
-def why_executors_stay(view: views.NamespaceView, own: Backup, *, replace: bool) -> str:
+def why_executors_stay(view: views.NamespaceView, own_backup: Backup, *, replace: bool) -> str:
     """Return why a restore of the cluster's own backup keeps even unresponsive executors, or ""."""
     if not replace:
         return "the cluster's own backup makes a standby only with --replace"
     # Executors that are cut off have not learned of a change to `stop` since the backup.
-    policies = (view.policy.on_lease_loss, _settings(own)["policy"].get("on_lease_loss"))
+    policies = (view.policy.on_lease_loss, _settings(own_backup)["policy"].get("on_lease_loss"))
     if view.executors and "continue" in policies:
         return (
             "with on_lease_loss=continue, its executors may still run their shards; stop them,"
@@ -48,17 +52,17 @@ def is_held(view: views.NamespaceView) -> bool:
     return any(alarm.state == "holding" for alarm in view.alarms)
 
 
-def preserve_hold(view: views.NamespaceView, own: Backup) -> tuple[Backup, list[str]]:
+def preserve_hold(view: views.NamespaceView, own_backup: Backup) -> tuple[Backup, list[str]]:
     """Return the backup without policy changes that could end the hold, and the fields kept."""
     if not is_held(view) or view.policy.on_lease_loss != "continue":
-        return own, []
-    settings = _settings(own)
+        return own_backup, []
+    settings = _settings(own_backup)
     saved = msgspec.convert(settings["policy"], views.Policy)
     kept = [name for name in _HOLD_FIELDS if getattr(saved, name) != getattr(view.policy, name)]
     settings["policy"] |= {name: getattr(view.policy, name) for name in kept}
-    first = msgspec.structs.replace(own.parts[0], settings=msgspec.Raw(encoded(settings)))
-    return msgspec.structs.replace(own, parts=[first, *own.parts[1:]]), kept
+    first = msgspec.structs.replace(own_backup.parts[0], settings=msgspec.Raw(encoded(settings)))
+    return msgspec.structs.replace(own_backup, parts=[first, *own_backup.parts[1:]]), kept
 
 
-def _settings(copy: Backup) -> dict[str, Any]:
-    return decoded(bytes(copy.parts[0].settings), dict[str, Any])
+def _settings(backup: Backup) -> dict[str, Any]:
+    return decoded(bytes(backup.parts[0].settings), dict[str, Any])

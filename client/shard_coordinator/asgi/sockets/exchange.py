@@ -17,7 +17,7 @@ import enum
 import logging
 import math
 from collections.abc import Callable
-from typing import Final
+from typing import Final, NamedTuple
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.admission.turns import Charge, Turns
@@ -61,22 +61,43 @@ _HOLDING: Final = (Phase.FINISHING, Phase.HELD)
 _ENDING: Final = (Phase.CLOSED, Phase.QUEUED, Phase.CLEANING_UP)
 
 
+class _BacklogLimits(NamedTuple):
+    """How long a stop lets a socket work through its queued messages."""
+
+    whole_until: float = -math.inf
+    """A backlog is served if all of it should end by then."""
+    part_until: float = -math.inf
+    """A longer one is served until then, and the rest is dropped."""
+    admits_slow: bool = False
+    """Whether that also holds if its messages are not quick."""
+
+    def admit(self, now: float, unread: int, traffic: SocketTraffic) -> bool:
+        """Whether the backlog's next message may begin."""
+        if not (self.admits_slow or traffic.is_quick):
+            return False
+        message_s = traffic.mean_message_s
+        can_finish = now + max(1, unread) * message_s < self.whole_until
+        return can_finish or now + message_s < self.part_until
+
+
 class SocketExchange(Exchange, Socket):
     """A WebSocket whose handler runs in this worker."""
 
     phase = Phase.SERVING
-    _released: asyncio.Future[None]  # while `_HOLDING`
-    _on_finished: Callable[[], object]  # while `FINISHING`
-    _left_queue: asyncio.Event  # while `QUEUED`
-    _served = Served.UPLOADS  # while `_HOLDING`
-    _backlog_until = -math.inf  # by when a stop wants the messages of a backlog to end
-    _cut_backlog_at = -math.inf  # the same for a backlog that is too long to end by then
-    _admits_slow_backlog = False
-    _is_from_backlog = False  # the handler's message began during a hold, as part of one
     _progressed_at = -math.inf  # when the handler last asked for a message, or got one
+    _has_backlog_at_close = False  # its client has left before all its messages were delivered
+
+    # While messages are held: `FINISHING` and `HELD`
+    _released: asyncio.Future[None]  # done when held messages may begin again
+    _on_finished: Callable[[], object]  # tells the stop that `FINISHING` is over
+    _served = Served.UPLOADS  # the messages that are not held
+    _backlog_limits = _BacklogLimits()
+    _is_from_backlog = False  # the handler's message began during the hold, as part of a backlog
+
+    # After a stop has closed the socket: `CLOSED`, `QUEUED` and `CLEANING_UP`
+    _left_queue: asyncio.Event  # set when `QUEUED` is over
     _has_disconnect = False  # `receive` has returned the stop's disconnect
     _ends_by_error = False  # the handler was not receiving, and its own send has failed
-    _has_backlog_at_close = False  # its client has left before a message was delivered
     _sends_after_close = 0  # to this socket
     _clean_up_sends = 0  # to other sockets
 
@@ -147,10 +168,7 @@ class SocketExchange(Exchange, Socket):
 
     @property
     def _has_time_for_backlog(self) -> bool:
-        now, message_s = lease_now_s(), self._traffic.mean_message_s
-        can_finish = now + max(1, self._backlog.unread) * message_s < self._backlog_until
-        is_admitted = self._admits_slow_backlog or self._traffic.is_quick
-        return is_admitted and (can_finish or now + message_s < self._cut_backlog_at)
+        return self._backlog_limits.admit(lease_now_s(), self._backlog.unread, self._traffic)
 
     @property
     def changes_in_s(self) -> float:
@@ -328,18 +346,23 @@ class SocketExchange(Exchange, Socket):
             if not await self._drops_after_close(sender, role):
                 raise
         except (OSError, RuntimeError) as error:
-            if isinstance(error, OSError) and sender is self and await self._spares_backlog(role):
+            is_own_client_gone = isinstance(error, OSError) and sender is self
+            if is_own_client_gone and await self._drops_send_to_gone_client(role):
                 return
             # The client has left, but its disconnect waits behind a held message. So the socket is
             # still listed in its room, and the error would cut every broadcast.
             if not (self.phase in _HOLDING and self._inbox.messages and sender is not self):
                 raise
 
-    async def _spares_backlog(self, role: Role) -> bool:
-        """Return whether the handler's send to a client that has left is dropped.
+    async def _drops_send_to_gone_client(self, role: Role) -> bool:
+        """Return whether the handler's failed send is dropped. Otherwise it must raise.
 
-        Turns and forwarding let the close overtake the client's last messages. An error would end
-        the handler before those. Another task's error only waits, so that a writer keeps its item.
+        A client can send its last messages and leave, and its close can arrive while they still
+        wait for a turn. If the response to the first raised, the handler would never get the rest.
+        So the sends of the task that receives are dropped until it has them all.
+
+        A separate writer task must get its error, or it would take its item for delivered. That
+        error could cancel the handler, so it is delayed until those messages have been handled.
         """
         if self.is_ending or self._is_abandoned:
             return False
@@ -451,8 +474,7 @@ class SocketExchange(Exchange, Socket):
 
     def limit_backlog(self, until: float, *, cut_at: float, admits_slow: bool) -> None:
         """Let a hold begin a backlog that should end by then, and any other until `cut_at`."""
-        self._backlog_until, self._cut_backlog_at = until, min(cut_at, until)
-        self._admits_slow_backlog = admits_slow
+        self._backlog_limits = _BacklogLimits(until, min(cut_at, until), admits_slow)
 
     def close_if_held(self, now: float) -> None:
         """Close the socket if its handler waits for a message, and would not get one."""

@@ -33,11 +33,14 @@ class TaskScope[M: Member](Scope[M], ShardTaskScope):
         self.asked_at = -math.inf
         """When a task that stops itself was asked to return. Its time limits count from then.
 
-        Until then, and for other tasks, it is before all times, so that it extends no limit."""
+        It is minus infinity for a task that has not been asked, so that it extends no limit."""
         self.knows_of_stop = False
         """Whether any of the run's code was cancelled or refused a block, or has seen the stop."""
         self.has_held_refusal = False
-        """Whether a thread's `Misdirected` was kept from the task until its cancellation."""
+        """Whether a child has raised `Misdirected` at the stop, and that error was held back.
+
+        It would have cancelled the child's siblings in their blocks. The task gets it later, when
+        it looks like an error of the clean-up, but it must not count as a failed stop."""
 
     async def run(self, work: Coroutine[Any, Any, object], body: object) -> None:
         """Run the task function in the current task. `work` wraps its coroutine `body`."""
@@ -88,10 +91,10 @@ class TaskScope[M: Member](Scope[M], ShardTaskScope):
         """Note that a stop waits for the shard's work, or that it was withdrawn."""
 
     def ask_if_due(self, *, is_urgent: bool) -> None:
-        """Let a run add its own end to the work for which a queued stop waits."""
+        """Ask a task that stops itself to return, if the queued stop is ready to wait for it."""
 
     def is_request_delayed(self, *, is_urgent: bool) -> bool:
-        """Whether the queued stop waits for other work before it ends the task."""
+        """Whether the queued stop must wait for other work, such as a job, to end the task."""
         # A task that ends when it sees the stop would end again after each restart.
         if is_urgent or self.knows_of_stop:
             return False

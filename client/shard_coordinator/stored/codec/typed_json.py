@@ -31,7 +31,7 @@ class TypedJson(TypedCodec):
         self._decode: Final = typed_loads.decoder(kind)
         self._is_pydantic_dataclass: Final = typed_loads.is_pydantic_dataclass(kind)
         self._levels: Final = levels_of(self._kind)
-        self._has_only_known_parts = True  # to msgspec, in all values so far
+        self._can_msgspec_encode = True  # until a value has a part that msgspec does not know
         classes = set(classes_in(kind, set()))
         self.has_serializers = any(map(has_serializer, classes))
         is_pydantic = self._is_pydantic_dataclass or hasattr(self._kind, "model_fields")
@@ -61,11 +61,11 @@ class TypedJson(TypedCodec):
         if self._is_pydantic_dataclass and isinstance(value, self._kind):
             ready = with_stand_ins(value, in_pydantic=True)
             return json_values.encode(pydantic_dumps.dump(ready, convert=json_values.to_builtins))
-        if self._has_only_known_parts:
+        if self._can_msgspec_encode:
             try:
                 return json_values.encode_typed(value, self._levels)
             except TypeError:
-                self._has_only_known_parts = False
+                self._can_msgspec_encode = False
         if json_values.has_stock_method(type(value), "model_dump"):  # it gives plain JSON
             return json_values.encode(json_values.dump_model(with_stand_ins(value)))
         return json_values.encode(json_values.to_builtins(value, self._levels))
@@ -93,24 +93,32 @@ class TypedJson(TypedCodec):
         return super()._load_identically(snapshot, previous)
 
     def for_key(self, value: Any, text: bytes | None) -> tuple[Codec, bytes]:
-        """Give the key a codec of its own, which keeps the row's fields that the type lacks."""
-        bare, codec = self.encode(value), TypedKey(self)
-        if text is None or text == bare:
-            return codec, bare
+        """Give the key a codec of its own, which keeps the row's fields that the type lacks.
+
+        `value` was loaded from the row's `text`. The key is written when it no longer encodes to
+        the returned snapshot, so a row that merely looks different must not count as a change.
+        """
+        encoded = self.encode(value)  # has only the fields that the type declares
+        codec = TypedKey(self)
+        if text is None or text == encoded:
+            return codec, encoded
         row, unknown = json_values.decode(text), None
         if self._keeps_unknown:
+            # This takes the unknown fields out of `row`.
             unknown = UnknownFields(value, row, self._typed_dicts, self._losses.warn)
-        # This disregards unknown fields and spelling.
-        is_up_to_date = self.prefix + json_values.encode(row) == bare
-        if unknown is not None and not is_up_to_date:
-            data = json_values.decode(bare)
-            if not has_more(json_values.decode(text), data):  # a serializer may add fields
-                return codec, bare
-            unknown.warn_of_unmatched(data)
+        # If so, the text differs only by those fields, or by its spaces and escapes.
+        has_same_known_fields = self.prefix + json_values.encode(row) == encoded
+        if unknown is not None and not has_same_known_fields:
+            known = json_values.decode(encoded)
+            if not has_more(json_values.decode(text), known):  # a serializer may add fields
+                return codec, encoded
+            unknown.warn_of_unmatched(known)
         if unknown is not None and unknown.fields:
             for kind, name in unknown.fields:
                 self._kept.warn([], f"{kind.__name__}.{name}")
             codec = KeyWithUnknownFields(self, unknown)
-            if not is_up_to_date:
+            if not has_same_known_fields:
                 return codec, codec.encode(value)
-        return codec, codec.remember(bare, text) if is_up_to_date else bare
+        if has_same_known_fields:  # the row's own text stands for the value until that changes
+            return codec, codec.remember(encoded, text)
+        return codec, encoded

@@ -1,7 +1,9 @@
-"""The steps of one block that run on the event loop: its turn, its copy, its commit and its save.
+"""The steps of one `stored.transaction()` block that run on the event loop.
 
-A block belongs to the use of its `StoredValue`. That use is interrupted, and told of conflicts, as
-it is without a block.
+A block waits for its key's turn, copies the value, and at its end applies the copy's changes and
+waits for their save. It always runs inside a *use* of the key: the request or `store.use` that gave
+it the `StoredValue`. The block has no stop or conflict handling of its own. A stop interrupts that
+use, and the error of a rejected write is raised to it.
 """
 
 import contextvars
@@ -120,8 +122,8 @@ class Block:
         self._apply(draft)
         if use.has_only_blocks:
             use.saved_after = entry.numbers.queued
-        # The next blocks can then share this write. But if other shards write the key too, a
-        # conflict would fail them all.
+        # Releasing the turn before the save lets the next blocks share this write. A key that other
+        # shards write too keeps its turn, because one conflict would fail all those blocks.
         if use.is_own:
             self._release_turn()
         # A block that has only read may have seen the unsaved changes of the one before it.
@@ -143,7 +145,10 @@ class Block:
         self._use.is_copy_changed = dead_copy.is_changed
 
     def _accept(self, value: Any) -> None:
-        """Refuse what cannot be saved, or the key would lose the unsaved changes of others too."""
+        """Make the value the key's, unless it cannot be saved.
+
+        A failed save would discard all unsaved changes of the key, also those of other requests.
+        """
         entry, former = self.entry, self.entry.value
         restore_codec = entry.codec.checkpoint()
         entry.assign(value)
@@ -170,7 +175,7 @@ class Block:
                 timer.cancel()
 
     async def _try_to_save(self) -> bool:
-        """A job waits beyond `timeout_s`, because its retry would make the change again."""
+        """Return False if a job must go on waiting: its retry would make the change again."""
         try:
             await calls.save(self._cache, self._use)
         except OutcomeUnknown:
@@ -205,9 +210,10 @@ class Block:
 
 
 def _check_savable(entry: Entry) -> None:
-    """A RuntimeError can mean that a thread has changed a dict, or can be the value's own error.
+    """Raise the error that a save of the value would raise.
 
-    Only the second kind comes each time.
+    If a thread changes a dict during the check, Python raises a plain `RuntimeError`. The value's
+    own serializer can raise one too, but does so each time, so the check is repeated.
     """
     for attempts_left in reversed(range(_CHECK_ATTEMPTS)):
         try:

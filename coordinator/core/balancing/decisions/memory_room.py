@@ -17,8 +17,7 @@ from coordinator.core.planner import Holdings, PlanExecutor, RampAllowance, by_p
 from coordinator.core.tracking.soft_state import SoftState
 
 USABLE_RATIO: Final = 0.95
-"""Of the limit. The rest is for requests. In an executor that is nearly this full by itself,
-arriving shards may use half of what is left."""
+"""The share of the limit that shards may fill. The rest is for requests."""
 
 OPEN_RATIO: Final = 0.8
 """Below this, an executor takes at least one shard at a time, however large they seem."""
@@ -51,12 +50,24 @@ def room_for(memory: MemorySignals, size: ShardSize) -> float:
     """How many shards the executor can take before it must be measured again."""
     if size.at_most <= 0.0:
         return inf
-    halfway = (memory.used - memory.of_arrivals + memory.limit) / 2
-    free = (max(USABLE_RATIO * memory.limit, halfway) - memory.used) / SIZE_FACTOR
+    free = _free_bytes(memory) / SIZE_FACTOR
+    by_upper_bound = floor(free / size.at_most)
     # Trust a measurement only for as many shards as it covers. Without any, try one shard.
-    by_trial = min(floor(free / max(1.0, size.measured)), max(1, size.arrivals))
+    by_measurement = min(floor(free / max(1.0, size.measured)), max(1, size.arrivals))
     least = 1 if memory.used < OPEN_RATIO * memory.limit else 0
-    return max(least, floor(free / size.at_most), by_trial)
+    return max(least, by_upper_bound, by_measurement)
+
+
+def _free_bytes(memory: MemorySignals) -> float:
+    """How much more memory arriving shards may use.
+
+    An executor may be nearly full before any shard arrives, as with a large model. `USABLE_RATIO`
+    would close it for good, so its arrivals may always use half of what was free before them.
+    """
+    used_before_arrivals = memory.used - memory.of_arrivals
+    free_before_arrivals = memory.limit - used_before_arrivals
+    ceiling = max(USABLE_RATIO * memory.limit, used_before_arrivals + free_before_arrivals / 2)
+    return ceiling - memory.used
 
 
 def limit_by_memory(soft: SoftState, inputs: PlanInputs) -> PlanInputs:
