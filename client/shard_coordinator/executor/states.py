@@ -4,7 +4,7 @@ import contextlib
 import inspect
 import logging
 from collections.abc import AsyncIterator, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from typing import Any, Final, Protocol, runtime_checkable
 
@@ -14,6 +14,7 @@ from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskInputs
+from shard_coordinator.executor.state_file import FileMarks
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
@@ -33,6 +34,9 @@ class StateStore[T](Protocol):
 
     def _hold(self, shard: Shard) -> AbstractAsyncContextManager[HeldValue[T]]:
         """Open the shard, and keep its own key loaded during the block."""
+
+    def _file_marks(self) -> AbstractContextManager[FileMarks | None]:
+        """Yield the marks of the store's SQLite file, if it has one."""
 
     def _use_for_job(self, shard: Shard) -> AbstractAsyncContextManager[HeldValue[T]]:
         """Use the shard's own key. The block ends once its changes are saved or discarded."""
@@ -60,6 +64,10 @@ class ShardStates[T]:
                 yield
             finally:
                 del self._opened[shard]
+
+    def file_marks(self) -> AbstractContextManager[FileMarks | None]:
+        """Yield the marks of the SQLite file that has the states, if that is known."""
+        return contextlib.nullcontext() if self._store is None else self._store._file_marks()  # noqa: SLF001 - as above
 
     def value(self, shard: Shard) -> T:
         """Return the shard's state. Thread-safe."""

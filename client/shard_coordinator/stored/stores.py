@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import functools
 import os
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict, Unpack, overload
 
@@ -17,6 +17,7 @@ from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved
 from shard_coordinator.stored.codec import codecs
 from shard_coordinator.stored.codec.value_options import codec_and_default
+from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.shared_tables import TableUser
 from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
@@ -330,6 +331,13 @@ class Stored[T]:
                     raise
             finally:
                 self._held.pop(shard, None)
+
+    @contextlib.contextmanager
+    def _file_marks(self) -> Iterator[Marks | None]:
+        """Yield the marks of the store's SQLite file, if it has one."""
+        with contextlib.closing(self._create_backend()) as backend:
+            marks = backend.marks if isinstance(backend, SqlBackend) else None
+            yield marks if marks is not None and marks.is_file else None
 
     def _use_for_job(self, shard: Shard) -> contextlib.AbstractAsyncContextManager[StoredValue[T]]:
         return use_for_job(self, shard)

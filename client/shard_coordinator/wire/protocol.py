@@ -16,6 +16,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from shard_coordinator.wire.traffic import Traffic
 
+FILE_MARK_LABEL: Final = "shard-coordinator.file-mark"
 UNDECLARED_CAPACITY: Final = float("1")
 """The default capacity: equal to 1.0, but a distinct object. `omit_defaults` compares by identity,
 so a heartbeat omits this value and includes a 1.0 that the user passed."""
@@ -324,6 +325,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     follows_crash: bool = False  # at a join: the previous incarnation crashed soon after its start
     cut_off_cause: str = ""  # with `is_cut_off`
     retry: list[EpochRef] = []  # failing shards whose task restarts without its delay
+    file_mark: str = ""  # the `FILE_MARK_LABEL` of the peer whose SQLite file it must share
 
 
 class Assignment(Struct, frozen=True):

@@ -14,6 +14,7 @@ from coordinator.core.model.types import ExecutorStatus, NamespaceKind
 from coordinator.core.model.wakes import ASLEEP_MAX
 from coordinator.core.moves.decisions.idle_places import needs_room
 from coordinator.core.ownership.decisions.key_lists import listed_elsewhere
+from coordinator.core.queries.state_files import FILE_MARK_LABEL, deciding_file_mark
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.leader.heartbeats import HeartbeatResult
@@ -55,6 +56,7 @@ def heartbeat_response(
     """Build the response. Call it before the next `await`, which may change the result's state."""
     state, soft = result.state, result.soft
     name, policy = heartbeat.executor, state.info.policy
+    has_file = FILE_MARK_LABEL in heartbeat.body.labels
     response = replace(
         _FEATURES,
         lease_ttl_s=policy.lease_ttl_s,
@@ -72,6 +74,7 @@ def heartbeat_response(
         idle_shard_ttl_s=policy.idle_shard_ttl_s or UNSET,
         report_interval_s=soft.reports.interval_s(state, name),
         release_timeout_s=policy.handoff.release_timeout_s,
+        file_mark=(has_file and deciding_file_mark(state, name)) or UNSET,
         regressions=count_regressions(state, soft, name) or UNSET,
     )
     if heartbeat.body.joining:

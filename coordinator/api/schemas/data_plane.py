@@ -104,6 +104,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     """Failing shards that an operator wants retried. End the delay before each task's restart."""
     is_outage: bool | UnsetType = UNSET
     """True while most of the namespace fails, so that `regressions` may have a common cause."""
+    file_mark: str | UnsetType = UNSET
+    """If you send the label `shard-coordinator.file-mark`, that of the peer whose SQLite file you
+    must share. If your file lacks this mark, start no shards, and report `leaving`."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):

@@ -9,7 +9,9 @@ import pytest
 from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware, incoming
 from shard_coordinator.asgi.serving import file_check
-from shard_coordinator.asgi.serving.file_check import Answer, Stage, deciding_answer
+from shard_coordinator.asgi.serving.file_check import deciding_answer
+from shard_coordinator.executor import file_verdict
+from shard_coordinator.executor.file_verdict import Answer, Stage
 from shard_coordinator.link.control import Control
 from shard_coordinator.stored.database.marks import Marks
 from tests.asgi.stored_app import build_app
@@ -22,8 +24,9 @@ from tests.waiting import until
 def patient_check(monkeypatch, tmp_path):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(file_check, "_RETRY_S", 0.05)
-    for name in ("_ANSWER_S", "_UNDECIDED_S", "_RESTART_S"):
+    for name in ("_ANSWER_S", "_UNDECIDED_S"):
         monkeypatch.setattr(file_check, name, 60)
+    monkeypatch.setattr(file_verdict, "_RESTART_S", 60)
 
 
 async def start(workers, name, file, **options):
@@ -128,7 +131,7 @@ async def test_a_refusal_outlasts_a_restart_but_not_the_end_of_the_others(worker
     assert (workers["a"].is_ready, workers["b"].is_ready) == (True, False)
     assert await count(workers, "k", via="b") == ("a", 2)
     await workers.stop("a")
-    monkeypatch.setattr(file_check, "_RESTART_S", 0)
+    monkeypatch.setattr(file_verdict, "_RESTART_S", 0)
     await until(lambda: workers["b"].is_ready)
     assert await count(workers, "new", via="b") == ("b", 1)
 

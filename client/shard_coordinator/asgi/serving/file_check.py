@@ -1,26 +1,20 @@
-"""Keeps keys away from a worker whose SQLite file is not the database of the serving workers.
+"""Gets the evidence of `file_verdict.py` for a web worker.
 
-Each container or working directory can have a file of its own under the same URL. A key would then
-start from its default whenever it moves, and nothing would fail. Paths and inodes prove nothing,
-because mounts change them. So a worker that has joined writes a mark, and asks the others whether
-they can read it. Only a "no" refuses a worker, and a shared file never gives one. An error, a
-timeout and a worker that does not know the question are no evidence.
-
-Only members can ask, so the check follows the join, and requests for the worker's shards wait for
-it. A refused worker stays a member, so that it can forward requests and ask again.
+A worker that has joined writes a mark, and asks the others whether they can read it. Only members
+can ask, so the check follows the join, and requests for the worker's shards wait for it. A refused
+worker still forwards requests.
 """
 
 import asyncio
 import contextlib
-import enum
 import logging
-import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, override
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.link.peers import PeerClient
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.executor.file_verdict import Answer, FileVerdict, Stage
 from shard_coordinator.link.addresses import host_of
 from shard_coordinator.link.channels import Kind
 from shard_coordinator.link.control import Control
@@ -29,32 +23,10 @@ from shard_coordinator.stored.database.marks import Marks
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
-REFUSAL: Final = (
-    "this worker takes no keys, because its SQLite file is not the database of the workers that"
-    " serve them; give all workers one file on one machine, or use PostgreSQL or MariaDB"
-)
 _ANSWER_S: Final = 2.0
 _UNDECIDED_S: Final = 3.0  # then a worker serves, and goes on asking
-_RESTART_S: Final = 20.0  # a refusal outlasts the serving workers, which may only be restarting
 _RETRY_S: Final = 1.0
 _POLL_S: Final = 0.01
-
-
-class Stage(enum.IntEnum):
-    """How far a worker's check has come. Of two workers that disagree, the further one serves."""
-
-    REFUSED = 0
-    UNDECIDED = 1
-    SERVING = 2  # although some workers have not answered
-    SETTLED = 3  # it asks no more, and is never refused
-
-
-class Answer(NamedTuple):
-    """What another worker has said about a mark."""
-
-    stage: int
-    has_mark: bool
-    address: str
 
 
 def deciding_answer(answers: Iterable[Answer], stage: Stage, address: str) -> Answer | None:
@@ -70,34 +42,23 @@ def deciding_answer(answers: Iterable[Answer], stage: Stage, address: str) -> An
     )
 
 
-class FileCheck:
+class FileCheck(FileVerdict):
     """One worker's check. A worker whose database is a server only answers."""
 
     def __init__(
         self, marks: Marks, router: Router, peers: PeerClient, labels: Mapping[str, str]
     ) -> None:
-        self.on_change: Callable[[], object] = lambda: None
+        super().__init__(Stage.UNDECIDED if marks.is_file else Stage.SETTLED, _log, lease_now_s)
         self._marks: Final = marks
         self._router: Final = router
         self._peers: Final = peers
         self._labels: Final = dict(labels)
-        self._stage = Stage.UNDECIDED if marks.is_file else Stage.SETTLED
         self._decided: Final = asyncio.Event()
-        self._refused_at = -math.inf
 
     @property
     def is_decided(self) -> bool:
         """Whether the worker either serves or is refused."""
         return self._stage is not Stage.UNDECIDED
-
-    @property
-    def allows_keys(self) -> bool:
-        """Whether the worker may serve."""
-        return self._stage >= Stage.SERVING
-
-    def refusal(self) -> str:
-        """Return why the worker takes no keys, or nothing."""
-        return REFUSAL if self._stage is Stage.REFUSED else ""
 
     async def decision(self) -> bool:
         """Return `allows_keys` once `is_decided`, which takes at most a few seconds."""
@@ -142,9 +103,9 @@ class FileCheck:
             with contextlib.suppress(Exception):  # the store's probe reports it
                 async with self._marks.written() as mark:
                     await asyncio.gather(*(self._ask(one, name(), mark, answers) for one in others))
-                    self._decide(others, answers, stage, address)
+                    self._take(others, answers, stage, address)
         else:
-            self._decide(others, answers, stage, address)
+            self._take(others, answers, stage, address)
         if self._stage is Stage.REFUSED or not others <= answers.keys():
             await asyncio.sleep(_RETRY_S)
 
@@ -165,33 +126,19 @@ class FileCheck:
             elif kind is Kind.REJECT:
                 answers[address] = None
 
-    def _decide(
+    def _take(
         self, asked: set[str], answers: Mapping[str, Answer | None], stage: Stage, address: str
     ) -> None:
         """`stage` is this worker's from before it asked, as the others' are."""
         deciding = deciding_answer(filter(None, answers.values()), stage, address)
         others = self._others(address)  # one that has joined meanwhile may have gone ahead
-        if deciding is not None and not deciding.has_mark:
-            if deciding.stage >= Stage.SERVING:
-                self._refused_at = lease_now_s()
-            self._set_stage(Stage.REFUSED)
-        elif deciding is not None and deciding.stage == Stage.SETTLED:
-            self._set_stage(Stage.SETTLED)
-        elif stage is Stage.REFUSED:
-            if others <= answers.keys() and lease_now_s() >= self._refused_at + _RESTART_S:
-                self._set_stage(Stage.UNDECIDED)
-        elif others <= asked:
-            self._set_stage(Stage.SETTLED if others <= answers.keys() else Stage.SERVING)
+        is_complete = others <= answers.keys()
+        self._decide(deciding, stage, has_asked_all=others <= asked, is_complete=is_complete)
 
+    @override
     def _set_stage(self, stage: Stage) -> None:
-        was_refused, self._stage = self._stage is Stage.REFUSED, stage
         if stage is Stage.UNDECIDED:
             self._decided.clear()
         else:
             self._decided.set()
-        if was_refused != (stage is Stage.REFUSED):
-            if was_refused:
-                _log.warning("store_refusal_ended hint=%s", "no serving worker has another file")
-            else:
-                _log.error("store_not_shared error=%s", REFUSAL)
-            self.on_change()
+        super()._set_stage(stage)

@@ -130,7 +130,7 @@ class HealthMonitor:
         if (check := self._heartbeats.body.health_check) is not None and not check.has_passed:
             return "the `health` function has not passed yet; see the executor's log"
         cause = self._heartbeats.cut_off
-        return "" if cause is None else _CUT_OFF_REASONS[cause]
+        return self._heartbeats.body.refusal() if cause is None else _CUT_OFF_REASONS[cause]
 
     def _update(self) -> None:
         if not self._heartbeats.has_response:

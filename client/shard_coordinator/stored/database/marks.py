@@ -2,15 +2,22 @@
 
 A mark is a row of `shard_fence` with an empty namespace, which no shard has. It thus needs no
 further table or privilege. Each is new and random, so a copy of the database cannot have it.
+
+A lasting mark is not removed at its writer's exit, when the leader may still name it. Its epoch is
+the day of its last renewal, and later writers remove it.
 """
 
 import contextlib
 import secrets
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from typing import Any, Final
 
 from shard_coordinator.fencing.tokens import Token
 from shard_coordinator.stored.database.table import Found, Read, Table
+
+_LASTING: Final = "executor-"
+_LASTING_DAYS: Final = 30
 
 
 class Marks:
@@ -36,6 +43,18 @@ class Marks:
             yield token.key
         finally:
             await self._run(lambda table, _: table.remove_fence(token))
+
+    async def keep(self, mark: str | None = None) -> str:
+        """Write a new mark that outlasts this call by weeks, or renew one. Return it."""
+        today = int(time.time() // 86_400)
+        token = Token("", mark or _LASTING + secrets.token_hex(8), today)
+
+        def write(table: Table, _deadline: float) -> None:
+            table.raise_fences([token])
+            table.remove_marks(_LASTING, below_epoch=today - _LASTING_DAYS)
+
+        await self._run(write)
+        return token.key
 
     async def has(self, mark: str) -> bool:
         """Return whether the database has this mark."""

@@ -211,6 +211,13 @@ class Table:
             "DELETE FROM shard_fence WHERE namespace = ? AND shard = ?", _columns(token)[:2]
         )
 
+    def remove_marks(self, prefix: str, *, below_epoch: int) -> None:
+        """Remove old fences that belong to no namespace."""
+        self._connection.execute(
+            "DELETE FROM shard_fence WHERE namespace = '' AND shard LIKE ? AND epoch < ?",
+            [f"{prefix}%", below_epoch],
+        )
+
     def write(self, writes: Sequence[Write], deadline: float) -> tuple[int, list[Found] | None]:
         """Write values, or delete one key, in one statement.
 

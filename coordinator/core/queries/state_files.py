@@ -1,0 +1,33 @@
+"""Chooses the peer whose SQLite file an executor must share, if both keep their `state` in one."""
+
+from typing import Final
+
+from coordinator.core.model.types import Executor, ExecutorStatus
+from coordinator.core.state.namespace import NamespaceState
+
+FILE_MARK_LABEL: Final = "shard-coordinator.file-mark"
+
+
+def deciding_file_mark(namespace: NamespaceState, name: str) -> str:
+    """Return the mark of the oldest peer that has shards, or else of the oldest active executor.
+
+    The result is "" if that is the executor itself. Its own shards do not count, because they are
+    assigned before it has decided.
+    """
+    own = namespace.executors[name]
+    own_mark, own_group = _mark_and_group(namespace, own)
+    ranks = []
+    for position, other in enumerate(namespace.executors.values()):
+        mark, group = _mark_and_group(namespace, other)
+        has_shards = other is not own and bool(namespace.owned(other.id))
+        is_active = other.profile.status is not ExecutorStatus.LEAVING
+        if mark and group == own_group and (has_shards or is_active):
+            ranks.append((not has_shards, other.joined_at_ms, position, mark))
+    mark = min(ranks)[-1] if ranks else own_mark
+    return "" if mark == own_mark else mark
+
+
+def _mark_and_group(namespace: NamespaceState, executor: Executor) -> tuple[str, object]:
+    """Another pool, or an executor with other labels, may have a file of its own."""
+    labels = dict(executor.profile.labels)
+    return labels.pop(FILE_MARK_LABEL, ""), (namespace.pool_of(executor), labels)
