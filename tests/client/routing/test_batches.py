@@ -443,8 +443,7 @@ async def test_a_batch_that_gets_its_turn_during_a_review_is_sent_once():
         sent.extend(batch)
         if address == "b":
             thawed.set()
-        await thawed.wait()
-        await asyncio.sleep(0.1)
+        await thawed.wait()  # the senders then overtake the review
         return batch
 
     call = asyncio.create_task(router.call_many(items, send, batch_size=1))
