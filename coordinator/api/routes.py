@@ -71,6 +71,7 @@ from coordinator.api.schemas.data_plane import (
 from coordinator.api.schemas.jobs import JobsRequest, JobsResponse
 from coordinator.core.model.reports import HeartbeatRequest
 from shard_coordinator.wire.protocol import (
+    CallKeysAnswer,
     DepartedAnswer,
     IdleOfferAnswer,
     OwnerAnswer,
@@ -169,6 +170,18 @@ _DATA_PLANE: Final = (
             CONSISTENCY,
         ),
         response=DepartedAnswer,
+        reasons=MISSING,
+    ),
+    Route(
+        method="GET",
+        path=f"{NS}/routing/call-keys",
+        operation_id="routers.call_keys",
+        handler=routing.call_keys,
+        audience="router",
+        permission=Permission.CALL,
+        summary="Get the secret keys for calls to executors.",
+        parameters=(CONSISTENCY,),
+        response=CallKeysAnswer,
         reasons=MISSING,
     ),
     Route(

@@ -37,6 +37,7 @@ from coordinator.core.tracking.intake import (
     validate_heartbeat,
 )
 from coordinator.core.tracking.soft_state import SoftState
+from coordinator.leader.call_keys import CallKeyRenewals
 from coordinator.leader.departures import Departures
 from coordinator.leader.loop import LeaderLoop
 from coordinator.runtime.clock import Clock
@@ -44,7 +45,7 @@ from coordinator.store.store import ReplicatedStore
 
 log = logging.getLogger("coordinator.leader")
 
-VALIDATION_ATTEMPTS = 5
+VALIDATION_ATTEMPTS = 6
 """A heartbeat is validated again after each `RequiredAction` that it needs."""
 
 LATE_S = 0.2
@@ -88,6 +89,7 @@ class Heartbeats:
         self._store = store
         self._clock = clock
         self._departures = departures
+        self._call_keys = CallKeyRenewals(store)
         self.total: dict[str, int] = {}
         """The number of heartbeats by outcome."""
 
@@ -182,6 +184,8 @@ class Heartbeats:
         if needs_relief or soft.health_checks.is_decision_due or soft.key_lists.has_first_read:
             soft.key_lists.has_first_read = False
             self._loop.wake(state.info.name)
+        if heartbeat.profile.call_address:
+            self._call_keys.begin_if_due(state, heartbeat.at_ms)
         is_held = self._loop.restart.holds(state.info.name, heartbeat.received_at)
         strays = stray_keys(state, heartbeat) if is_held else rejected_claims(state, heartbeat)
         return HeartbeatResult(state, soft, term, (*state.overdue_of(heartbeat.executor), *strays))
@@ -217,8 +221,7 @@ class Heartbeats:
                 case RequiredAction.WAIT:
                     outcome = _retry_later(heartbeat)
                 case RequiredAction.JOIN:
-                    outcome = await self._join(state, soft, heartbeat)
-                    soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
+                    outcome = await self._step_to_join(state, soft, heartbeat)
                 case RequiredAction.UPDATE:
                     soft.reports.announce_update(state, heartbeat)
                     outcome = await self._update(state, heartbeat)
@@ -245,6 +248,16 @@ class Heartbeats:
                 at_ms=self._clock.wall_ms(),
             )
         )
+
+    async def _step_to_join(
+        self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat
+    ) -> Outcome:
+        """A first call key comes first, so that a router that sees the executor can call it."""
+        if heartbeat.profile.call_address and state.info.call_keys is None:
+            return await self._call_keys.renew_if_due(state, heartbeat.at_ms)
+        outcome = await self._join(state, soft, heartbeat)
+        soft.rollout.record_join(heartbeat.executor, outcome, self._clock.monotonic())
+        return outcome
 
     async def _join(self, state: NamespaceState, soft: SoftState, heartbeat: Heartbeat) -> Outcome:
         """Register an incarnation, and stop renewing the one that it supersedes."""

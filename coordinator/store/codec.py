@@ -27,6 +27,7 @@ from coordinator.core.model.drained import (
 from coordinator.core.model.events import Event
 from coordinator.core.model.formats import (
     BASE_FORMAT,
+    CALLS_FORMAT,
     CLEAN_STOPS_FORMAT,
     FIRST_FORMAT,
     UNSAVED_FORMAT,
@@ -116,6 +117,7 @@ _COMMANDS: Final[dict[str, type[Command]]] = {
     "MarkBackoffs": commands.MarkBackoffs,
     "MarkUnsaved": commands.MarkUnsaved,
     "ForgetCleanStops": commands.ForgetCleanStops,
+    "RenewCallKey": commands.RenewCallKey,
 }
 """Commands by log tag. Tags are stored, so a tag stays the same when its class is renamed."""
 
@@ -242,7 +244,7 @@ FORMATS: Final = Formats(
     | dict.fromkeys(_FORMAT_3, 3)
     | {commands.RecordJobs: JOBS_FORMAT, commands.MarkFailures: DRAIN_RESULTS_FORMAT}
     | {commands.MarkBackoffs: FAILED_PARTS_FORMAT, commands.MarkUnsaved: UNSAVED_FORMAT}
-    | {commands.ForgetCleanStops: CLEAN_STOPS_FORMAT},
+    | {commands.ForgetCleanStops: CLEAN_STOPS_FORMAT, commands.RenewCallKey: CALLS_FORMAT},
     added_fields.newest_format(Command),
     BASE_FORMAT,
 )

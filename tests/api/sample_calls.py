@@ -72,6 +72,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "deregister": [calls.deregister(NS, "e", "i")],
     "owner": [calls.owner(NS, "a/b")],
     "owners": [calls.owners(NS, ["a/b", "c"])],
+    "call_keys": [calls.call_keys(NS)],
     "departed": [calls.departed(NS, "e1")],
     "routing": [
         calls.routing(NS, after=None, wait_s=0.0),

@@ -208,6 +208,11 @@ def departed(namespace: str, executor: str) -> Call[protocol.DepartedAnswer]:
     return call.with_query(executor=executor)
 
 
+def call_keys(namespace: str) -> Call[protocol.CallKeysAnswer]:
+    """Get the keys for calls to executors."""
+    return read(f"{namespace_path(namespace)}/routing/call-keys", protocol.CallKeysAnswer)
+
+
 def _long_poll(after: str | None, wait_s: float) -> tuple[tuple[str, str], ...]:
     if after is None:
         return ()

@@ -157,6 +157,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     predecessor_dead: str = ""  # an earlier incarnation whose process is proven dead
     host: str = ""
     address: str = ""
+    call_address: str = ""
     zone: str = ""
     capacity: float = UNDECLARED_CAPACITY
     version: str = ""
@@ -326,6 +327,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     cut_off_cause: str = ""  # with `is_cut_off`
     retry: list[EpochRef] = []  # failing shards whose task restarts without its delay
     file_mark: str = ""  # the `FILE_MARK_LABEL` of the peer whose SQLite file it must share
+    ticket_digests: list[str] = []  # with `call_address`; see `call_tickets`
 
 
 class Assignment(Struct, frozen=True):
@@ -402,6 +404,7 @@ class RoutedExecutor(Struct, frozen=True):
     host: str = ""  #: The machine it runs on.
     zone: str = ""  #: Its reported zone.
     status: str = "active"  #: Only `active` executors receive new shards.
+    call_address: str = ""  #: Where `Router.ask` reaches it, if it serves methods.
 
 
 class RoutingAnswer(Struct, frozen=True):
@@ -421,6 +424,15 @@ class DepartedAnswer(Struct, frozen=True):
     """What a node remembers of an executor that has left or was replaced, but was not evicted."""
 
     addresses: list[str] = []  #: The addresses that it had registered, oldest first.
+
+
+class CallKeysAnswer(Struct, frozen=True):
+    """The secrets with which the Python kit's routers call a namespace's executors."""
+
+    keys: list[str] = []  #: The newest is first. Each is valid for about 20 minutes.
+
+    def __repr__(self) -> str:
+        return "CallKeysAnswer(<hidden>)"
 
 
 # Errors

@@ -133,6 +133,7 @@ def _profile(
         back_within_s,
         body.max_shards,
         body.max_memory,
+        body.call_address,
     )
     if registered is not None and values == _profile_values(registered):
         return registered

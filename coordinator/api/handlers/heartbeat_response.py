@@ -18,6 +18,7 @@ from coordinator.core.queries.state_files import FILE_MARK_LABEL, deciding_file_
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.leader.heartbeats import HeartbeatResult
+from shard_coordinator.wire.call_tickets import digest_of, ticket_for
 
 _FEATURES: Final = HeartbeatResponse(
     lease_ttl_s=0.0,
@@ -79,6 +80,8 @@ def heartbeat_response(
     )
     if heartbeat.body.joining:
         response.follows_crash = soft.crashes.has_crashed_early(state, name) or UNSET
+    if (address := heartbeat.profile.call_address) and (keys := state.info.call_keys):
+        response.ticket_digests = [digest_of(ticket_for(key, address)) for key in keys.keys]
     is_leaving = heartbeat.profile.status is ExecutorStatus.LEAVING
     if is_leaving and not any(map(state.accepts, state.executors.values())):
         response.can_hand_off = False

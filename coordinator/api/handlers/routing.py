@@ -25,7 +25,7 @@ from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import describe_wait
 from coordinator.core.state.routing import is_routable
 from coordinator.store.watches import ROUTES
-from shard_coordinator.wire.protocol import DepartedAnswer, NextOwner, OwnerAnswer
+from shard_coordinator.wire.protocol import CallKeysAnswer, DepartedAnswer, NextOwner, OwnerAnswer
 
 OWNER_WAIT_S: Final = 2.0
 """How long a lookup waits for a shard to be assigned, which normally takes milliseconds."""
@@ -243,6 +243,14 @@ async def departed(ctx: RequestContext[None]) -> web.Response:
         raise invalid("executor", "is missing")
     addresses = [address for name, address in namespace.departed if name == executor]
     return ctx.respond_read(DepartedAnswer(addresses=addresses), namespace)
+
+
+async def call_keys(ctx: RequestContext[None]) -> web.Response:
+    """Return the secrets from which a router derives its tickets."""
+    namespace = ctx.namespace
+    known = namespace.info.call_keys
+    response = CallKeysAnswer(keys=[] if known is None else list(known.keys))
+    return ctx.respond(response, headers=ctx.freshness(namespace) | {"Cache-Control": "no-store"})
 
 
 def catch_up(cursor: Cursor) -> Defer:

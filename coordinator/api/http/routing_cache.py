@@ -289,4 +289,5 @@ def _routed_executor(namespace: NamespaceState, record: Executor) -> RoutedExecu
         host=record.profile.host,
         zone=record.profile.zone,
         status=namespace.status_of(record),
+        call_address=record.profile.call_address,
     )

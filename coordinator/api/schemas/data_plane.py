@@ -107,6 +107,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     file_mark: str | UnsetType = UNSET
     """If you send the label `shard-coordinator.file-mark`, that of the peer whose SQLite file you
     must share. If your file lacks this mark, start no shards, and report `leaving`."""
+    ticket_digests: list[str] | UnsetType = UNSET
+    """With `call_address`: the digests of the tickets with which routers may call this executor."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):

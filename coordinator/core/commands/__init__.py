@@ -15,6 +15,7 @@ from coordinator.core.commands.admin import (
     MarkBackoffs,
     MarkFailures,
     PauseBalancer,
+    RenewCallKey,
     ResumeBalancer,
     SetPolicy,
     SettleLease,
@@ -158,6 +159,7 @@ __all__ = [
     "RecoverCluster",
     "Refused",
     "ReissueEpochs",
+    "RenewCallKey",
     "RestoreRecords",
     "ResumeBalancer",
     "RetireShard",
@@ -215,6 +217,7 @@ NamespaceCommand = (
     | EndMassFailure
     | SetPolicy
     | SettleLease
+    | RenewCallKey
     | StartDrain
     | EndDrain
     | StartCordon

@@ -35,6 +35,15 @@ class SettleLease:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class RenewCallKey:
+    """Give the namespace a new call key, if one is due."""
+
+    namespace: str
+    key: str = field(repr=False)
+    at_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class StartDrain:
     """Move all shards off an executor or host."""
 

@@ -31,6 +31,8 @@ WAKES_FORMAT: Final = 10
 """Records unconfirmed ends, wakes, and which failing shards have never started."""
 ACTION_DETAILS_FORMAT: Final = 10
 """Records who parked a shard, the expiry in an action's event, and a repeated action's reason."""
+CALLS_FORMAT: Final = 10
+"""Stores where executors accept calls, and the keys with which routers call them."""
 
 
 def since_format(number: int) -> dict[str, int]:

@@ -190,6 +190,9 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     host: HostName = ""
     """The machine's name, for host drains. If it is empty, the incarnation keeps its host."""
     address: ShortText = ""  #: Where routers reach this executor. Send it in every heartbeat.
+    call_address: ShortText = ""
+    """The Python kit's port for typed calls. Send it in every heartbeat. A join with it is refused
+    until every node reads format 10."""
     zone: ShortText = ""
     """The executor's zone, for pools and drains. If it is empty, the incarnation keeps its zone."""
     capacity: Capacity | UnsetType = UNSET

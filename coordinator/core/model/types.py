@@ -7,7 +7,12 @@ from typing import Final
 from msgspec import Struct
 
 from coordinator.core.model.drained import FAILED_PARTS_FORMAT, BackoffMark
-from coordinator.core.model.formats import STANDBY_FORMAT, UNSAVED_FORMAT, since_format
+from coordinator.core.model.formats import (
+    CALLS_FORMAT,
+    STANDBY_FORMAT,
+    UNSAVED_FORMAT,
+    since_format,
+)
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import Cause
 
@@ -70,6 +75,7 @@ class ExecutorProfile:
     """How soon a leaving executor expects to return. 0 if it leaves for good."""
     max_shards: int | None = field(default=None, metadata=since_format(2))
     max_memory: int | None = field(default=None, metadata=since_format(2))
+    call_address: str = field(default="", metadata=since_format(CALLS_FORMAT))
 
     @property
     def has_ceiling(self) -> bool:
@@ -188,6 +194,15 @@ class ClaimWindow:
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
+class CallKeys:
+    """The secrets with which routers call a namespace's executors: see `RenewCallKey`."""
+
+    keys: tuple[str, ...] = field(repr=False)
+    """The newest is first."""
+    renewed_ms: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Namespace:
     """The configuration and overall status of one sharded service."""
 
@@ -219,6 +234,8 @@ class Namespace:
     )
     unsaved: tuple[tuple[str, str], ...] = field(default=(), metadata=since_format(UNSAVED_FORMAT))
     """The executors and incarnations whose last heartbeat had an overdue change."""
+    call_keys: CallKeys | None = field(default=None, metadata=since_format(CALLS_FORMAT))
+    """None until an executor serves methods."""
 
     @property
     def standby_epoch(self) -> int:

@@ -10,6 +10,7 @@ from typing import Any, Final
 from coordinator.core import commands as c
 from coordinator.core.rules import (
     admin,
+    call_keys,
     claims,
     clean_stops,
     drain_results,
@@ -41,6 +42,7 @@ RULES: Final[dict[type[c.NamespaceCommand], Callable[[Transaction, Any], c.Outco
     c.EndCordon: admin.end_cordon,
     c.PauseBalancer: admin.pause,
     c.ResumeBalancer: admin.resume,
+    c.RenewCallKey: call_keys.renew,
     c.AdoptClaims: claims.adopt,
     c.CloseWindow: claims.close_window,
     c.ForgetCleanStops: clean_stops.forget,

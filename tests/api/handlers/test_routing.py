@@ -193,7 +193,7 @@ async def test_a_table_without_a_cursor_is_a_snapshot(api: ApiClient):
     assert table["kind"] == "snapshot"
     assert table["owners"] == {"a": ["e1", epoch]}
     assert table["executors"] == {
-        "e1": {"address": "e1:1", "host": "h1", "zone": "", "status": "active"}
+        "e1": {"address": "e1:1", "host": "h1", "zone": "", "status": "active", "call_address": ""}
     }
 
 

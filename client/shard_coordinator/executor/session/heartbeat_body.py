@@ -59,6 +59,7 @@ class HeartbeatBody:
             last_held=self._runner.reconciler.last_held(),
             host=profile.host,
             address=profile.address,
+            call_address=profile.call_address,
             zone=profile.zone,
             capacity=self._capacity,
             version=profile.version,

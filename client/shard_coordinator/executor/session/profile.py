@@ -28,6 +28,7 @@ class ExecutorProfile:
     labels: Mapping[str, str] = field(default_factory=dict)
     max_shards: int | None = None
     max_memory: int | None = None
+    call_address: str = ""
 
 
 def default_host() -> str:
