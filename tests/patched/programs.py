@@ -97,7 +97,7 @@ def links():
     proofs = []
 
     class Server(PeerServer):
-        async def _check_caller(self, _name, proof, *_):
+        async def _check_caller(self, _wire, _name, proof):
             proofs.append(proof)
             return "", "no member"
 

@@ -16,6 +16,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.control import Control
 from shard_coordinator.link.portable import to_builtin
 
@@ -210,14 +211,14 @@ def _size(message: Message) -> int:
     return _MESSAGE_BYTES + len(data)
 
 
-class Link:
+class Link(BaseLink):
     """One side of a connection. The forwarding worker opens channels, and the owner serves them."""
+
+    channels: dict[int, Channel]
 
     def __init__(self, send_batch: Callable[[bytes], None], on_open: OnOpen | None = None) -> None:
         self.loop: Final = asyncio.get_running_loop()
-        self.channels: Final[dict[int, Channel]] = {}
-        self.is_open = True
-        self.has_got_goodbye = False
+        self.channels = {}
         self.is_at_owner: Final = on_open is not None
         self._send_batch: Final = send_batch
         self._on_open: Final = on_open

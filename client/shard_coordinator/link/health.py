@@ -73,7 +73,8 @@ class PeerHealth:
     Other workers are identified by their addresses.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, log: logging.Logger = _log) -> None:
+        self.log: Final = log
         self._incoming: Final[dict[Wire, _Watch]] = {}
         self._outgoing: Final[dict[str, _Watch]] = {}
         self._failures: Final[dict[str, _Failure]] = {}
@@ -139,7 +140,7 @@ class PeerHealth:
         """Record that the worker has responded."""
         failure = self._failures.pop(address, None)
         if failure is not None and failure.is_logged:
-            _log.info("peer_reachable address=%s", endpoint_of(address))
+            self.log.info("peer_reachable address=%s", endpoint_of(address))
 
     def note_failure(self, address: str, since: float, reason: str) -> None:
         """Record that no link to the worker could be opened."""
@@ -164,7 +165,7 @@ class PeerHealth:
             may_be_replaced = failure.reason == _NO_RESPONSE and failing_s < 2 * _SILENT_S
             if not failure.is_logged and not may_be_replaced:
                 failure.is_logged = True
-                _log.warning(
+                self.log.warning(
                     "peer_unreachable executor=%s address=%s error=%s",
                     names[address],
                     endpoint_of(address),

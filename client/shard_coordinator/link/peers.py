@@ -1,7 +1,7 @@
 """Opens authenticated connections to other workers.
 
-A worker listens on a TLS port and, on Linux, on an abstract Unix socket that is named after its
-key. A caller tries the Unix socket first, because it costs less.
+A worker listens on a TLS port, and its address has the fingerprint of its certificate. A process
+that has taken over the port is therefore sent nothing.
 """
 
 import abc
@@ -12,50 +12,48 @@ import logging
 import ssl
 from collections.abc import Collection
 from functools import partial
-from typing import Any, Final
+from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.link import unix
 from shard_coordinator.link.addresses import WorkerAddress, endpoint_of, host_of
-from shard_coordinator.link.channels import Kind, Link
-from shard_coordinator.link.control import Control
+from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.health import PeerHealth
-from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
+from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
 from shard_coordinator.network.host_names import Address, host_name
 from shard_coordinator.network.race import first_result
 from shard_coordinator.network.tls_contexts import StandardContext
 
-_log: Final = logging.getLogger("shard_coordinator.asgi")
 
-_ADVICE: Final = "check firewalls, and `peer_host` or `advertise_host` of that worker"
+class LinkClient[L: BaseLink](abc.ABC):
+    """Keeps one link to each worker that this process sends requests to."""
 
+    protocol: str
+    advice: str
+    """What to check if no link opens."""
 
-class LinkClient(abc.ABC):
-    """Keeps one link to each worker that this one forwards to."""
-
-    def __init__(self) -> None:
+    def __init__(self, log: logging.Logger) -> None:
         self._context: Final = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
         # The certificate is compared with the fingerprint in the address instead.
         self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3
-        self._context.set_alpn_protocols([PROTOCOL])
-        self._links: Final[dict[str, asyncio.Future[Link | str]]] = {}  # or why there is none
-        self._open: Final[dict[str, Link]] = {}
+        self._context.set_alpn_protocols([self.protocol])
+        self._links: Final[dict[str, asyncio.Future[L | str]]] = {}  # or why there is none
+        self._open: Final[dict[str, L]] = {}
         self._tasks: Final[set[asyncio.Task[None]]] = set()
-        self.health: Final = PeerHealth()
+        self.health: Final = PeerHealth(log)
         self.departed: Final[set[str]] = set()
         """The addresses of the workers that have said goodbye."""
 
-    def open_link(self, address: str) -> Link | None:
+    def open_link(self, address: str) -> L | None:
         """Return the link to this address if it can take a request now."""
         link = self._open.get(address)
         if link is None or not link.is_open or self.health.is_silent(address):
             return None
         return link
 
-    def connect(self, address: str, own_name: str) -> asyncio.Future[Link | str]:
+    def connect(self, address: str, own_name: str) -> asyncio.Future[L | str]:
         """Begin to open a link, unless there is one. The result is the link or an error."""
         pending = self._links.get(address)
         if pending is None:
@@ -65,7 +63,7 @@ class LinkClient(abc.ABC):
             task.add_done_callback(self._tasks.discard)
         return pending
 
-    async def link(self, address: str, own_name: str) -> Link:
+    async def link(self, address: str, own_name: str) -> L:
         """Return a link that can take a request. Raises `Misdirected`, as nothing was sent yet."""
         pending = self.connect(address, own_name)
         link = pending.result() if pending.done() else await asyncio.shield(pending)
@@ -76,15 +74,6 @@ class LinkClient(abc.ABC):
         if self.health.is_silent(address):
             raise Misdirected("the worker does not respond")
         return link
-
-    async def ask(self, address: str, own_name: str, question: Control, timeout_s: float) -> Any:
-        """Send a request that is for the worker itself. Return its response, or None."""
-        with contextlib.suppress(Misdirected, TimeoutError):
-            async with asyncio.timeout(timeout_s):
-                link = await self.link(address, own_name)
-                kind, response = await link.ask(question)
-                return response if kind is Kind.END else None
-        return None
 
     async def probe(self, address: str, own_name: str) -> bool:
         """Return whether the worker accepts a new connection to its port."""
@@ -105,9 +94,7 @@ class LinkClient(abc.ABC):
         """Close all links."""
         await cancel_tasks(self._tasks)
 
-    async def _keep_link(
-        self, address: str, name: str, pending: asyncio.Future[Link | str]
-    ) -> None:
+    async def _keep_link(self, address: str, name: str, pending: asyncio.Future[L | str]) -> None:
         """Connect, set `pending`, and wait until the connection ends."""
         failure, began_at = "this worker is exiting", lease_now_s()
         try:
@@ -117,7 +104,7 @@ class LinkClient(abc.ABC):
                 stack.push_async_callback(wire.close)
                 await self._shake_hands(wire, address, name)
                 connecting.reschedule(None)
-                self._open[address] = link = wire.open_link()
+                self._open[address] = link = self._open_link(wire, address)
                 self.health.note_response(address)
                 pending.set_result(link)
                 await self.health.watch_outgoing(address, wire)
@@ -125,8 +112,10 @@ class LinkClient(abc.ABC):
             cause = str(error) or host_name(host_of(address) or "").explain_timeout(
                 f"no connection within {CONNECT_TIMEOUT_S:g} s"
             )
-            failure = f"{type(error).__name__}: {cause}; {_ADVICE}"
-            _log.debug("peer_link_failed address=%s error=%s", endpoint_of(address), failure)
+            failure = f"{type(error).__name__}: {cause}; {self.advice}"
+            self.health.log.debug(
+                "peer_link_failed address=%s error=%s", endpoint_of(address), failure
+            )
             if address not in self.departed:
                 since = max(began_at, lease_now_s() - CONNECT_TIMEOUT_S)
                 self.health.note_failure(address, since, failure)
@@ -138,9 +127,6 @@ class LinkClient(abc.ABC):
                 self.health.forget(address)
             if not pending.done():
                 pending.set_result(failure)
-
-    async def _connect(self, address: str) -> Wire:
-        return await unix.connect(address) or await self._connect_by_tls(address)
 
     async def _connect_by_tls(self, address: str) -> Wire:
         target = WorkerAddress.parse(address)
@@ -164,3 +150,11 @@ class LinkClient(abc.ABC):
     @abc.abstractmethod
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
         """Prove that this process may open the link. Raises OSError."""
+
+    @abc.abstractmethod
+    async def _connect(self, address: str) -> Wire:
+        """Return a connection, from `_connect_by_tls` unless there is a cheaper way."""
+
+    @abc.abstractmethod
+    def _open_link(self, wire: Wire, address: str) -> L:
+        """Attach a link to a connection whose handshake has succeeded."""

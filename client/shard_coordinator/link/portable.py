@@ -58,14 +58,29 @@ def _data_or_text(value: object) -> object:
     return type(value).__name__
 
 
-def rebuild_error(described: Mapping[str, Any]) -> Exception | None:
-    """Return an exception of the first class that this process has already imported."""
+def rebuild_error(
+    described: Mapping[str, Any], declared: tuple[type[Exception], ...] | None = None
+) -> Exception | None:
+    """Return an exception of the first class that this process has already imported.
+
+    With `declared`, that must be one of those classes or a subclass. They are also found by their
+    names alone, because a script is `__main__` in its own process only.
+    """
+    allowed = (Exception,) if declared is None else declared
     for module, name in described["classes"]:
-        with contextlib.suppress(Exception):  # a local class, or one with its own `__new__`
-            kind: Any = reduce(getattr, name.split("."), sys.modules[module])
-            if issubclass(kind, Exception):
+        for kind in _classes_named(module, name, declared or ()):
+            with contextlib.suppress(Exception):  # a class with its own `__new__`
+                if not issubclass(kind, allowed):
+                    continue
                 error: Exception = kind.__new__(kind, *described["args"])
                 error.args = tuple(described["args"])
                 vars(error).update(described["attributes"])
                 return error
     return None
+
+
+def _classes_named(module: str, name: str, declared: Iterable[type]) -> list[Any]:
+    found: list[Any] = []
+    with contextlib.suppress(Exception):  # a local class
+        found.append(reduce(getattr, name.split("."), sys.modules[module]))
+    return [*found, *(kind for kind in declared if kind.__qualname__ == name)]

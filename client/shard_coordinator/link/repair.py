@@ -6,7 +6,6 @@ or behind a firewall. Only the coordinator can tell which, so heartbeats report 
 """
 
 import asyncio
-import logging
 import math
 from collections.abc import Mapping
 from typing import Any, Final, Protocol
@@ -14,13 +13,12 @@ from typing import Any, Final, Protocol
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.link.addresses import endpoint_of, host_of
-from shard_coordinator.link.channels import Kind, Link
+from shard_coordinator.link.base import BaseLink
+from shard_coordinator.link.channels import Kind
 from shard_coordinator.link.control import Control
 from shard_coordinator.link.peers import LinkClient
 from shard_coordinator.link.wire import Wire
 from shard_coordinator.wire.protocol import RoutedExecutor
-
-_log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _TICKS_PER_ATTEMPT: Final = 4
 _LAST_CHANCE_S: Final = 0.5  # for a worker that was busy to respond on its link too
@@ -31,7 +29,7 @@ _WATCHED_MAX: Final = 32
 class Table(Protocol):
     """The part of a `Router` that a repair uses."""
 
-    def owner(self, key: str) -> Any:
+    def owner(self, key: str, /) -> Any:
         """Return the `Owner`, or None."""
 
     def executors(self) -> Mapping[str, RoutedExecutor]:
@@ -44,7 +42,7 @@ class Table(Protocol):
 class LinkRepair:
     """Repairs one worker's links. The worker calls `tick` after each `PeerHealth.tick`."""
 
-    def __init__(self, router: Table, peers: LinkClient) -> None:
+    def __init__(self, router: Table, peers: LinkClient[Any]) -> None:
         self._router: Final = router
         self._peers: Final = peers
         self._health: Final = peers.health
@@ -83,7 +81,7 @@ class LinkRepair:
             self._health.log_new_failures(names)
             self._refresh_after_long_failures()
 
-    def _end_futile_requests(self, address: str, link: Link, *, is_cut_off: bool) -> None:
+    def _end_futile_requests(self, address: str, link: BaseLink, *, is_cut_off: bool) -> None:
         is_listed = any(row.address == address for row in self._router.executors().values())
         for channel in list(link.channels.values()):
             if isinstance(channel.key, Control):
@@ -106,7 +104,7 @@ class LinkRepair:
         is_reachable = await self._peers.probe(address, own_name)
         await asyncio.sleep(_LAST_CHANCE_S)
         if is_reachable and self._health.silent_wire(address) is wire:
-            _log.warning(
+            self._health.log.warning(
                 "peer_link_replaced address=%s hint=%s",
                 endpoint_of(address),
                 "a new connection works, so a firewall or NAT has probably dropped the old one",

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Final
 from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.link import unix
-from shard_coordinator.link.channels import Channel, Link
+from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.health import PeerHealth
-from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, PROTOCOL, Wire
+from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
 
 if TYPE_CHECKING:  # it needs `cryptography`
     from shard_coordinator.link.identity import Credentials
@@ -25,15 +25,16 @@ _GOODBYE_TIMEOUT_S: Final = 2.0
 class LinkServer(abc.ABC):
     """Accepts links. A subclass decides from whom, and serves their requests."""
 
+    protocol: str
+    has_unix_socket: bool
     _credentials: Credentials
 
     def __init__(self, health: PeerHealth) -> None:
         self._health: Final = health
         self._loop: Final = asyncio.get_running_loop()
         self._servers: Final[list[asyncio.Server]] = []
-        self._links: Final[dict[Link, asyncio.Future[None]]] = {}  # done when the link has ended
+        self._links: Final[dict[BaseLink, asyncio.Future[None]]] = {}  # done at the link's end
         self._connections: Final[set[asyncio.Task[None]]] = set()
-        self._requests: Final[set[asyncio.Task[None]]] = set()
         self._is_closing = False
 
     async def listen(
@@ -41,7 +42,7 @@ class LinkServer(abc.ABC):
     ) -> str:
         """Open the port and the Unix socket, and return the address to register."""
         context = self._credentials.server_context()
-        context.set_alpn_protocols([PROTOCOL])
+        context.set_alpn_protocols([self.protocol])
 
         def create_wire() -> Wire:
             return Wire(self._connected)
@@ -49,7 +50,7 @@ class LinkServer(abc.ABC):
         self._servers.append(await self._loop.create_server(create_wire, host, port, ssl=context))
         host, port = self._servers[0].sockets[0].getsockname()[:2]
         address = self._credentials.address(advertise_host or host, advertise_port or port)
-        if unix.HAS_UNIX_LINKS:
+        if self.has_unix_socket and unix.HAS_UNIX_LINKS:
             try:
                 self._servers.append(
                     await self._loop.create_unix_server(create_wire, unix.socket_name(address))
@@ -62,8 +63,7 @@ class LinkServer(abc.ABC):
     async def close(self) -> None:
         """Close the port, after the other workers have learned which requests to retry."""
         self._is_closing = True
-        await asyncio.sleep(0)  # a task that is cancelled before it starts would reject nothing
-        await cancel_tasks(self._requests)
+        await self._end_requests()
         for link in self._links:
             link.say_goodbye()
         if self._links:
@@ -73,7 +73,7 @@ class LinkServer(abc.ABC):
         await cancel_tasks(self._connections)
 
     def _connected(self, wire: Wire) -> None:
-        if self._is_closing or wire.has_other_protocol:
+        if self._is_closing or wire.has_other_protocol(self.protocol):
             wire.transport.abort()
         else:
             task = asyncio.create_task(self._accept(wire))
@@ -91,13 +91,13 @@ class LinkServer(abc.ABC):
                 await wire.close()
                 return
             wire.write_handshake("", own_proof)
-            await self._keep(wire.open_link(self._open), self._health.watch_incoming(wire))
+            await self._keep(self._open_link(wire, proof), self._health.watch_incoming(wire))
 
     @abc.abstractmethod
     async def _check_caller(self, wire: Wire, name: str, proof: str) -> tuple[str, str]:
         """Return this side's proof, and why the caller gets no link, or nothing."""
 
-    async def _keep(self, link: Link, until_ended: Awaitable[None]) -> None:
+    async def _keep(self, link: BaseLink, until_ended: Awaitable[None]) -> None:
         self._links[link] = self._loop.create_future()
         try:
             await until_ended
@@ -105,5 +105,9 @@ class LinkServer(abc.ABC):
             self._links.pop(link).set_result(None)
 
     @abc.abstractmethod
-    def _open(self, channel: Channel, request: object) -> None:
-        """Serve a request. Its task belongs in `_requests`."""
+    def _open_link(self, wire: Wire, proof: str) -> BaseLink:
+        """Attach a link to the connection of a caller that has passed the check."""
+
+    @abc.abstractmethod
+    async def _end_requests(self) -> None:
+        """End the requests in progress, because the port closes."""

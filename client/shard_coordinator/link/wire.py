@@ -12,6 +12,7 @@ import msgspec
 
 from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.secret_values import Secret
+from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.channels import EMPTY_BATCH, Link, OnOpen
 
 PROTOCOL: Final = "shard-link/2"  # for ALPN
@@ -33,7 +34,11 @@ class Wire(asyncio.Protocol):
         self._on_connected: Final = on_connected
         self._handshake: Final[asyncio.Future[bytes]] = self._loop.create_future()
         self._is_closed: Final = asyncio.Event()
-        self.link: Link | None = None
+        self.link: BaseLink | None = None
+        self.is_full = False
+        """Whether further writes would only be buffered."""
+        self.on_room: Callable[[], object] | None = None
+        """Called when that has ended."""
         self._buffer = bytearray()
         self.reads = 0
         """How often data has arrived."""
@@ -41,10 +46,9 @@ class Wire(asyncio.Protocol):
         """The same without pings, which the other worker also sends if nothing reaches it."""
         self._responded_at = -math.inf
 
-    @property
-    def has_other_protocol(self) -> bool:
-        """Whether the other end of a TLS connection has not agreed to `PROTOCOL`."""
-        return self.tls is not None and self.tls.selected_alpn_protocol() != PROTOCOL
+    def has_other_protocol(self, protocol: str) -> bool:
+        """Whether the other end of a TLS connection has not agreed to this protocol."""
+        return self.tls is not None and self.tls.selected_alpn_protocol() != protocol
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep forked children from hiding this worker's crash by holding the socket open."""
@@ -62,6 +66,16 @@ class Wire(asyncio.Protocol):
             self.link.end()
         elif not self._handshake.done():
             self._handshake.set_result(b"")
+
+    def pause_writing(self) -> None:
+        """Set `is_full`."""
+        self.is_full = True
+
+    def resume_writing(self) -> None:
+        """Clear `is_full`. The link writes later, because some transports are still sending now."""
+        self.is_full = False
+        if self.on_room is not None:
+            self._loop.call_soon(self.on_room)
 
     def data_received(self, data: bytes) -> None:
         """Pass each complete message on."""
@@ -84,16 +98,16 @@ class Wire(asyncio.Protocol):
                 self._receive(self.link, message)
             else:
                 self.write(EMPTY_BATCH)
-        if self.link is None and len(buffer) > _HANDSHAKE_BYTES_MAX:
+        if len(buffer) > (_HANDSHAKE_BYTES_MAX if self.link is None else self.link.batch_bytes_max):
             self.transport.abort()
         elif self.link and buffer and self._loop.time() >= self._responded_at + _BACKLOG_RESPONSE_S:
             # On a slow network, the other worker's ping is queued behind this data.
             self._responded_at = self._loop.time()
             self.write(EMPTY_BATCH)
 
-    def _receive(self, link: Link, batch: bytes) -> None:
+    def _receive(self, link: BaseLink, batch: bytes) -> None:
         if not link.receive(batch):
-            self.transport.abort()
+            self.abort()
 
     def write(self, message: bytes) -> None:
         """Send a message. The windows of the channels bound how much the transport buffers."""
@@ -117,12 +131,16 @@ class Wire(asyncio.Protocol):
         return text, Secret(proof)
 
     def open_link(self, on_open: OnOpen | None = None) -> Link:
-        """End the handshake, and return the link that uses this connection."""
-        self.link = Link(self.write, on_open)
+        """End the handshake, and return a link for web requests."""
+        return self.attach(Link(self.write, on_open))
+
+    def attach[L: BaseLink](self, link: L) -> L:
+        """End the handshake, and pass all further messages to the link."""
+        self.link = link
         self.data_received(b"")
         if self._is_closed.is_set():
             self.connection_lost(None)
-        return self.link
+        return link
 
     async def wait_closed(self) -> None:
         """Wait until the connection has ended."""
