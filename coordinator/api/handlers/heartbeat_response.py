@@ -3,14 +3,14 @@
 from itertools import starmap
 from typing import Final
 
-from msgspec import UNSET
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from coordinator.api.dispatch.context import AppContext
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
 from coordinator.core.failures.decisions.readiness import backoff_cause, count_regressions
 from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, WAKES_FORMAT
-from coordinator.core.model.types import ExecutorStatus, NamespaceKind
+from coordinator.core.model.types import CallKeys, ExecutorStatus, NamespaceKind
 from coordinator.core.model.wakes import ASLEEP_MAX
 from coordinator.core.moves.decisions.idle_places import needs_room
 from coordinator.core.ownership.decisions.key_lists import listed_elsewhere
@@ -76,12 +76,11 @@ def heartbeat_response(
         report_interval_s=soft.reports.interval_s(state, name),
         release_timeout_s=policy.handoff.release_timeout_s,
         file_mark=(has_file and deciding_file_mark(state, name)) or UNSET,
+        ticket_digests=_ticket_digests(state.info.call_keys, heartbeat.profile.call_address),
         regressions=count_regressions(state, soft, name) or UNSET,
     )
     if heartbeat.body.joining:
         response.follows_crash = soft.crashes.has_crashed_early(state, name) or UNSET
-    if (address := heartbeat.profile.call_address) and (keys := state.info.call_keys):
-        response.ticket_digests = [digest_of(ticket_for(key, address)) for key in keys.keys]
     is_leaving = heartbeat.profile.status is ExecutorStatus.LEAVING
     if is_leaving and not any(map(state.accepts, state.executors.values())):
         response.can_hand_off = False
@@ -105,3 +104,9 @@ def heartbeat_response(
     if soft.verdicts.outages:
         response.is_outage = True
     return response
+
+
+def _ticket_digests(keys: CallKeys | None, call_address: str) -> list[str] | UnsetType:
+    if keys is None or not call_address:
+        return UNSET
+    return [digest_of(ticket_for(key, call_address)) for key in keys.keys]
