@@ -34,3 +34,4 @@ class EventsPage(Struct, frozen=True):
     more: bool = False  #: Whether more events are available now.
     missed: bool = False
     """Events since `after` were discarded, or `after` is from another cluster."""
+    caller: str = ""  #: The `by` that the caller's own actions get.

@@ -278,6 +278,7 @@ def _respond_page(
         cursor=str(Cursor(ctx.app.cluster_id, position)),
         more=has_more,
         missed=missed,
+        caller=ctx.actor,
     )
     return ctx.respond_read(response, namespace)
 

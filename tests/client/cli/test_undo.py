@@ -77,3 +77,30 @@ async def test_undo_does_not_skip_an_irreversible_action():
         result = await shardctl_at(node.url, "-n jobs undo --yes")
     assert result.status == cli_errors.CONFLICT
     assert "executor_evicted of e1, by me" in result.err
+
+
+@pytest.mark.parametrize(
+    ("caller", "authors", "needs_id"),
+    [
+        ("ann", ["ann", "bob"], True),
+        ("ann", ["bob", "ann"], False),
+        ("rollback", ["ann", "bob"], False),
+        ("", ["", "bob"], False),  # a node of 0.20.0 does not name the caller
+    ],
+)
+async def test_undo_asks_for_an_id_after_a_colleagues_action(caller, authors, needs_id):
+    events = [
+        {"id": number, "kind": "shard_parked", "by": by, "can_undo": True}
+        for number, by in enumerate(authors, 8)
+    ]
+    undone = ok({"id": 10, "kind": "shard_unparked"})
+    async with scripted_server(ok({"events": events, "caller": caller}), undone) as node:
+        result = await shardctl_at(node.url, "-n jobs undo --yes")
+    assert result.status == (cli_errors.CONFLICT if needs_id else 0)
+    assert ("Your latest is 8" if needs_id else "undid event 9") in result.err
+
+
+async def test_a_page_of_events_names_its_caller_as_the_events_do(operator, namespace, shardctl):
+    await shardctl("balance pause --reason exam")
+    page = await operator.events(namespace, orders=True)
+    assert page.caller == page.events[-1].by == "127.0.0.1"

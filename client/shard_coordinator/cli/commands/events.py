@@ -99,7 +99,8 @@ def _print(session: Session, page: views.EventsPage, *, has_header: bool) -> Non
 async def undo(session: Session, *, event: int | None, reason: str, force: bool, yes: bool) -> None:
     """Undo an operator action, by default the latest.
 
-    EVENT is an ID from `shardctl events list --orders -o wide`.
+    EVENT is an ID from `shardctl events list --orders -o wide`. It is required if someone else has
+    acted since your own latest action.
     """
     if event is None:
         latest = await _latest_action(session)
@@ -122,6 +123,14 @@ async def _latest_action(session: Session) -> views.EventView:
     if not actions:
         raise errors.NotFound("there is no operator action to undo", reason="event_not_found")
     latest = actions[-1]
+    # A caller without an action of its own, such as a rollback job, can only mean another's.
+    own = [event for event in actions if page.caller and event.by == page.caller]
+    if own and own[-1] is not latest:
+        raise errors.Conflict(
+            f"the latest action is someone else's, so pass an event's ID. Theirs is {latest.id}:"
+            f" {_describe(latest)}. Your latest is {own[-1].id}: {_describe(own[-1])}",
+            reason="conflict",
+        )
     if not latest.can_undo:
         raise errors.Conflict(
             f"the latest action cannot be undone: {_describe(latest)}", reason="conflict"
