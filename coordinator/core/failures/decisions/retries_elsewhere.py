@@ -25,6 +25,7 @@ from coordinator.core.failures.health.retries import (
     FailedShard,
     FailedStarts,
     Standing,
+    StartOutage,
 )
 from coordinator.core.model.eligibility import Eligible
 from coordinator.core.model.shard import Shard
@@ -91,6 +92,8 @@ def _update_standing(soft: SoftState, shard: Shard, *, was_owner_open: bool) -> 
     if order is None:
         starts = _record_failed_start(known, shard.epoch, soft.failures.started_epoch)
         others_work = known.failed_everywhere and starts.success_epoch < shard.epoch
+        if not others_work:
+            _record_start_outage(soft, shard.previous or "", shard.epoch, known.last_at)
     else:
         known.starts = None
         known.futile_runs = 0 if may_have_worked else known.futile_runs + 1
@@ -111,6 +114,16 @@ def _record_failed_start(known: FailedShard, epoch: int, started_epoch: int) -> 
     if is_other_shard and started_epoch > starts.first_epoch:
         starts.success_epoch = min(starts.success_epoch, started_epoch)
     return starts
+
+
+def _record_start_outage(soft: SoftState, executor: str, epoch: int, now: float) -> None:
+    outages = soft.failures.start_outages
+    if outage := outages.get(executor):
+        outage.observe(soft.unstarted.started_epoch(executor))
+    if outage is None or outage.success_epoch < epoch:
+        outages[executor] = StartOutage(epoch, epoch, now)
+    else:
+        outage.last_epoch, outage.last_at = max(outage.last_epoch, epoch), now
 
 
 def _record_regression(namespace: NamespaceState, soft: SoftState, shard: Shard) -> None:
@@ -134,6 +147,11 @@ def follow_failed_shards(
     namespace: NamespaceState, soft: SoftState, now: float
 ) -> Incremental[None]:
     """Notice the shards that work again, and drop old failures."""
+    for executor, outage in [*soft.failures.start_outages.items()]:
+        if now - outage.last_at <= MEMORY_S:
+            outage.observe(soft.unstarted.started_epoch(executor))
+        else:
+            del soft.failures.start_outages[executor]
     repaired_since = []
     for failures in soft.failures.in_slices():
         repaired_since += _follow(namespace, soft, failures, now)
@@ -182,9 +200,20 @@ def _has_recovered(soft: SoftState, shard: Shard, known: FailedShard, now: float
 
 
 def _was_cured_by_move(soft: SoftState, shard: Shard, known: FailedShard) -> bool:
-    """A shard that has also failed on its present owner was cured by something else."""
+    """A shard that has also failed on its present owner was cured by something else.
+
+    So was one whose present owner could not start other shards when this one failed. A shared
+    dependency has then returned between two attempts, and the earlier owner is just as healthy.
+    """
     has_failed_here = soft.tasks.of_shard(shard) is not None
-    return not (known.failed_everywhere or has_failed_here)
+    outage = soft.failures.start_outages.get(shard.executor or "")
+    was_outage = (
+        known.starts is not None
+        and outage is not None
+        and outage.first_epoch < shard.epoch
+        and outage.success_epoch > known.last_epoch
+    )
+    return not (known.failed_everywhere or has_failed_here or was_outage)
 
 
 def _retry_parks(soft: SoftState, earliest: float, latest: float, now: float) -> None:

@@ -53,6 +53,21 @@ class FailedStarts:
 
 
 @dataclass(slots=True)
+class StartOutage:
+    """Failed starts on one executor, by epoch, up to its next successful start."""
+
+    first_epoch: int
+    last_epoch: int
+    last_at: float
+    success_epoch: float = inf
+
+    def observe(self, started_epoch: int) -> None:
+        """Take in the highest epoch that has started on the executor."""
+        if started_epoch > self.last_epoch:
+            self.success_epoch = min(self.success_epoch, started_epoch)
+
+
+@dataclass(slots=True)
 class FailedShard:
     """Where one shard has failed, and when it is retried. Epochs order the attempts."""
 
@@ -107,6 +122,8 @@ class FailedShards(dict[str, FailedShard]):
         super().__init__()
         self.first_failed_on: dict[str, set[str]] = {}
         """By executor, the shards that began to fail there. A move does not remove them."""
+        self.start_outages: dict[str, StartOutage] = {}
+        """By executor, the latest one."""
 
     def in_slices(self) -> Iterator[list[tuple[str, FailedShard]]]:
         """Yield the present shards in slices. The caller may pause between them."""

@@ -1,0 +1,41 @@
+"""A start that works on another executor counts against the first, unless both were failing."""
+
+import pytest
+
+from coordinator.core.failures.health.exclusions import Fault
+from coordinator.core.failures.health.retries import MEMORY_S, PROOF_S
+from coordinator.core.model.policy import BalancerMode
+from tests.core import command_builders as cmd
+from tests.core.builders import balancer_policy
+from tests.core.controller_world import World
+
+
+def move(world: World, keys, target, *, fails):
+    """Move shards to `target`. If their starts fail there, they return to the other executor."""
+    world.executors[target].fails_to_start = set(keys) if fails else set()
+    for key in keys:
+        world.apply_command(cmd.move_shard(key, target=target))
+    world.run_for(seconds=2)
+    world.executors[target].fails_to_start = set()
+    assert all((world.owners[key] == target) != fails for key in keys)
+
+
+@pytest.mark.parametrize(
+    ("since_e1_failed", "is_e2_blamed"),
+    [("nothing", False), ("a start on e1", True), ("two minutes", True)],
+)
+def test_an_outage_that_ends_between_two_attempts_is_not_the_first_executors_fault(
+    since_e1_failed, is_e2_blamed
+):
+    policy = balancer_policy(mode=BalancerMode.OFF)
+    world = World(executors=2, shards=12, policy=policy).run_until_settled()
+    world.run_for(seconds=30)
+    of_e1, of_e2 = (sorted(world.namespace.owned(name)) for name in ("e1", "e2"))
+    move(world, of_e2[:1], "e1", fails=True)
+    if since_e1_failed == "a start on e1":
+        move(world, of_e2[1:2], "e1", fails=False)
+    elif since_e1_failed == "two minutes":
+        world.run_for(MEMORY_S)
+    move(world, of_e1[:2], "e2", fails=True)
+    world.run_for(PROOF_S + 5)
+    assert ("e2" in world.soft_state.exclusions.active(Fault.FAILURES)) == is_e2_blamed
