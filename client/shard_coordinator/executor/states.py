@@ -3,7 +3,7 @@
 import contextlib
 import inspect
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from typing import Any, Final, Protocol, runtime_checkable
@@ -55,6 +55,8 @@ class ShardStates[T]:
         )
         self._opened: Final[dict[Shard, Any]] = {}  # a value, or a store's `HeldValue`
         self.starts_in_thread: Final = inspect.isgeneratorfunction(state)
+        self.on_closing: Callable[[Shard], object] = lambda _shard: None
+        """Called after the shard's task has ended, while its state can still be read."""
 
     @contextlib.asynccontextmanager
     async def open(self, shard: Shard) -> AsyncIterator[None]:
@@ -63,6 +65,7 @@ class ShardStates[T]:
             try:
                 yield
             finally:
+                self.on_closing(shard)
                 del self._opened[shard]
 
     def file_marks(self) -> AbstractContextManager[FileMarks | None]:

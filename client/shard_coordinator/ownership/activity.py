@@ -13,7 +13,7 @@ from functools import partial
 from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.contexts import calling_task, current_run
+from shard_coordinator._support.contexts import calling_task, current_run, job_attempt
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.errors import LeaseLost
 
@@ -216,6 +216,7 @@ class Activity:
         "_saves",
         "_state_changed_at",
         "_used_at",
+        "asked_at",
         "awaits_retry",
         "block_done_at",
         "blocks_done",
@@ -241,10 +242,12 @@ class Activity:
         "was_unlisted",
     )
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float]) -> None:  # noqa: PLR0915 - one per field
         self.clock: Final = clock
         self._requests: Final[dict[object, float]] = {}  # when each began
         self._used_at = clock()
+        self.asked_at = -math.inf
+        """When the shard was last used by anything but its own jobs and the kit."""
         self._state_changed_at = -math.inf
         self._closed_until: float | None = None
         self._paused_until: float | None = None
@@ -347,10 +350,16 @@ class Activity:
 
     def end(self, request: object) -> None:
         """Record that a request has ended."""
-        self._used_at = self.clock()
+        self._note_use()
         del self._requests[request]
         if self._on_change:
             self.notify()
+
+    def _note_use(self) -> None:
+        """A job's run is left out, because the scheduler decides what its end means."""
+        attempt = job_attempt.get()
+        if attempt is None or attempt() not in self._requests:
+            self._used_at = self.asked_at = self.clock()
 
     def end_save(self, save: object) -> None:
         """Like `end`, for a save that was registered with `begin`. It is no use of the shard."""
@@ -439,9 +448,12 @@ class Activity:
             with contextlib.suppress(RuntimeError):  # the event loop has closed
                 notify()
 
-    def touch(self) -> None:
-        """Record a use without a duration."""
-        self._used_at = self.clock()
+    def touch(self, *, is_use: bool = False) -> None:
+        """Restart the idle time. With `is_use`, record a use without a duration."""
+        if is_use:
+            self._note_use()
+        else:
+            self._used_at = self.clock()
         if self.is_wanted:  # its stop gets an earlier turn
             self.notify()
 

@@ -130,6 +130,7 @@ class HandleState:
         "on_failure",
         "on_finish",
         "on_measurement",
+        "on_unused",
         "participants",
         "refuse_memory",
         "was_prepared",
@@ -155,6 +156,7 @@ class HandleState:
         self.handle: Shard | None = None
         self.on_measurement: Callable[[], object] = lambda: None  # called from any thread
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
+        self.on_unused: Callable[[Shard], object] | None = None  # set if the program has wakes
         self.on_failure: Callable[[Shard, str, BaseException | None], object] | None = None
 
 
@@ -255,7 +257,7 @@ class Shard:
 
     def touch(self) -> None:
         """Report a use, which restarts the namespace's `idle_shard_ttl_s`."""
-        self.activity.touch()
+        self.activity.touch(is_use=True)
 
     @in_use_manager
     def in_use(self, what: str = "in_use()") -> Iterator[None]:
@@ -417,7 +419,7 @@ class Shard:
         self._state.meter.add(_validate_load(amount))
         self._state.on_measurement()
         if amount:
-            self.activity.touch()
+            self.activity.touch(is_use=True)
 
     def set_load(self, level: float) -> None:
         """Set the load until the next call, in the unit of the executor's `capacity`."""
@@ -455,6 +457,20 @@ def why_lease_ends(shard: Shard) -> str:
     state = shard._state  # noqa: SLF001
     is_limited = state.ends_at <= lease_ends_at(shard)
     return state.end_cause if is_limited else LEASE_ENDED
+
+
+def end_as_idle(shard: Shard) -> bool:
+    """End a shard for which the kit has no more use. Call this on the executor's event loop.
+
+    `finish` would cancel its wake. So with wakes, it is reported as idle instead. It may then stay,
+    and this returns False, for the caller to ask again later.
+    """
+    on_unused = shard._state.on_unused  # noqa: SLF001 - a method would be a public name
+    if on_unused is None:
+        shard.finish()
+    else:
+        on_unused(shard)
+    return on_unused is None
 
 
 def _validate_load(load: float) -> float:

@@ -7,6 +7,7 @@ from typing import Final
 
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.ownership.activity import STATE_USE, Block
+from shard_coordinator.ownership.shard import end_as_idle
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
@@ -205,10 +206,12 @@ class Memory:
 
     def _end_shard(self, run: OpenShard) -> None:
         # Without a lease, the coordinator could not retire the shard, which would stay closed.
-        if run.shard.activity.idle_s < _LINGER_S or not run.shard.lease_left_s:
+        if (
+            run.shard.activity.idle_s < _LINGER_S
+            or not run.shard.lease_left_s
+            or not (run.entries or run.shard.activity.is_kept() or end_as_idle(run.shard))
+        ):
             self.end_if_empty(run, _LINGER_S)
-        elif not run.entries and not run.shard.activity.is_kept():
-            run.shard.finish()
 
 
 def _is_unchanged(entry: Entry) -> bool:

@@ -23,7 +23,7 @@ from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
 from shard_coordinator.stored.database.urls import find_database
 from shard_coordinator.stored.deadlines import Waiter
-from shard_coordinator.stored.entries import Entry
+from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.key_shard import KeyShard
@@ -370,6 +370,16 @@ async def use_for_job[T](stored: Stored[T], shard: Shard) -> AsyncIterator[Store
     async with stored.borrow(shard, shard.key, use=use) as value:
         yield value
         await calls.save_without_timeout(cache, use)
+
+
+def own_value[T](stored: Stored[T], shard: Shard) -> tuple[T] | None:
+    """Return the value of the shard's own key without using it, or None if it is not in memory."""
+    run = stored._open_cache(shard).shards[shard]  # noqa: SLF001 - as above
+    entry = run.entries.get(shard.key) or run.dropped.get(shard.key)
+    if entry is None or entry.phase not in (Phase.LIVE, Phase.DROPPED):
+        return None
+    entry.require_readable()
+    return (entry.value,)
 
 
 def write_before_read(stored: Stored[Any], shard: Shard, key: str) -> Waiter | None:

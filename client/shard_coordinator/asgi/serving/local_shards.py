@@ -98,9 +98,9 @@ class LocalShards:
                 opening = rejected() if is_unused else self._open_state(shard)
                 state = await measure(stack.enter_async_context(opening))
             except Exception as error:
-                if as_rejection(error) is None:
+                if (rejection := as_rejection(error)) is None:
                     raise
-                state = await stack.enter_async_context(rejected())
+                state = await stack.enter_async_context(rejected(rejection))
             clean_ups = CleanUps(self.counts, self.is_exiting)
             new_charge = stack.enter_context(self.turns.account_for(shard))
             response_time = ResponseTime(self.recorder, shard)
@@ -130,6 +130,11 @@ class LocalShards:
             if isinstance(state, Reject):
                 raise state
         yield {"state": state}
+
+    def state_for_wake(self, shard: Shard) -> object:
+        """Return what the shard's generator has yielded, or raise `WakeAnswer`."""
+        state = self._states[shard][0]
+        return state.state_for_wake() if isinstance(state, RejectedShard) else state
 
     def running(self) -> list[Shard]:
         """Return the shards that have started and not yet begun to save."""

@@ -8,7 +8,7 @@ from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, is_write
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond
-from shard_coordinator.asgi.rejection import as_rejection, respond_rejected
+from shard_coordinator.asgi.rejection import as_rejection, is_unknown_key, respond_rejected
 from shard_coordinator.asgi.serving.stored_response import (
     NO_KEYS,
     UNAVAILABLE,
@@ -16,6 +16,7 @@ from shard_coordinator.asgi.serving.stored_response import (
     StoreErrors,
     may_wait,
 )
+from shard_coordinator.asgi.serving.wake_states import WakeStates
 from shard_coordinator.errors import ShardCoordinatorError
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored import Stored
@@ -64,6 +65,7 @@ class StoredKeys:
         self.counts: Final = RequestCounts()
         self._errors: Final = StoreErrors(self.counts)
         self.memory: Final = stored.memory
+        self._wake_states: WakeStates | None = None
 
     @contextlib.asynccontextmanager
     async def watching(self) -> AsyncIterator[None]:
@@ -73,6 +75,11 @@ class StoredKeys:
             self._health, self._slow_writes = cache.health, cache.saver.slow_writes
             self.marks = cache.backend.marks if isinstance(cache.backend, SqlBackend) else None
             yield
+
+    def states_for_wakes(self) -> WakeStates:
+        """Begin to keep each shard's value for `wake_in`."""
+        self._wake_states = self._wake_states or WakeStates(self._stored)
+        return self._wake_states
 
     def move_wait_s(self) -> float:
         """Return how long a move may hold new requests, because responses wait for slow saves."""
@@ -94,11 +101,26 @@ class StoredKeys:
             shard_of=self._shard_of,
             shard_count=self._shard_count,
         ):
-            yield self
+            try:
+                yield self
+            finally:
+                if self._wake_states is not None:
+                    self._wake_states.forget(shard)
 
-    def for_job(self, shard: Shard) -> contextlib.AbstractAsyncContextManager[StoredValue[Any]]:
+    @contextlib.asynccontextmanager
+    async def for_job(self, shard: Shard) -> AsyncIterator[StoredValue[Any]]:
         """Load the shard's own key. The block ends once its changes are saved or discarded."""
-        return use_for_job(self._stored, shard)
+        is_loaded = False
+        try:
+            async with use_for_job(self._stored, shard) as stored:
+                is_loaded = True
+                if self._wake_states is not None:
+                    self._wake_states.keep(shard, stored)
+                yield stored
+        except Exception as error:
+            if not (is_loaded or shard.activity.is_kept()) and is_unknown_key(error):
+                shard.finish()  # or the failed run would wake it for ever
+            raise
 
     def _shard_of(self, key: str) -> str:
         return key if self._shard_count is None else cached_shard_for(key, self._shard_count)
@@ -131,6 +153,8 @@ class StoredKeys:
             may_delete = scope.get("method") == "DELETE"
             borrowed = self._stored.borrow(shard, key, allow_unreadable=may_delete, use=use)
             async with borrowed as stored:
+                if self._wake_states is not None:
+                    self._wake_states.keep(shard, stored)
                 keys = RequestKeys(stored, is_write=writes) if waits else None
                 response = StoredResponse(
                     app, scope, send, self._errors, failures=stored, keys=keys

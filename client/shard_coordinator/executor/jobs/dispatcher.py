@@ -146,7 +146,9 @@ class Dispatcher:
         self._with_slot.discard(job)
         attempt = self._running.pop(job)
         record()
-        attempt.shard.activity.end(attempt)
+        if not job.definition.wakes:
+            attempt.shard.activity.touch()
+        attempt.shard.activity.end_save(attempt)
         if (tenant := self._tenants.get(attempt.shard.key)) is not None:
             self._enqueue(job)
             self._load.estimate(tenant)

@@ -39,8 +39,10 @@ class Reader(Protocol):
     def late_s(self) -> float:
         """Return how long the most overdue run has waited."""
 
-    def resume(self, shard: Shard, records: dict[str, JobProgress], started_ms: int) -> None:
-        """Plan a shard's jobs, given their records by name."""
+    def resume(
+        self, shard: Shard, records: dict[str, JobProgress], started_ms: int, used_ms: int
+    ) -> None:
+        """Plan a shard's jobs, given their records by name, and its last use or 0."""
 
     def take_request(self, offer: RequestedRun) -> None:
         """Queue a run that an operator has requested."""
@@ -215,7 +217,7 @@ class JobRecords:
             known = [*by_key.get(shard.key, ()), *self._unwritten.get(shard.key, {}).values()]
             latest = {one.job: one for one in sorted(known, key=attempt_order)}
             started_ms = int(1000 * self._unread.pop(shard) + self._offset_ms)
-            self._reader.resume(shard, latest, started_ms)
+            self._reader.resume(shard, latest, started_ms, response.used_ms.get(shard.key, 0))
 
     def _confirm(self, batch: Iterable[JobProgress]) -> None:
         for record in batch:

@@ -97,6 +97,7 @@ class RetirementReporter:
         while True:
             self._runner.retirement_due.clear()
             await self._report_finished()
+            await self._report_unused()
             if ttl_s := self.ttl_s:
                 await self._report_idle(ttl_s)
             await self._wait()
@@ -192,7 +193,7 @@ class RetirementReporter:
         return self._swept_at + min(max(ttl_s / 8, _SWEEP_MIN_S), _SWEEP_MAX_S)
 
     async def _wait(self) -> None:
-        if self._finished or (self._idle and self.ttl_s):
+        if self._finished or self._runner.ends.unused or (self._idle and self.ttl_s):
             await asyncio.sleep(_POLL_S)
             return
         ttl_s = self.ttl_s
@@ -217,6 +218,15 @@ class RetirementReporter:
                 self._resume(shard, is_pinned=shard.key in answer.pinned)
             elif answer is not None:
                 self._runner.confirm_finish(shard)
+
+    async def _report_unused(self) -> None:
+        unused = self._runner.ends.unused
+        while batch := self.next_batch(unused):
+            for shard in batch:
+                del unused[shard]
+            idle_s = {shard: SHORT_IDLE_S for shard in batch if shard not in self._refused}
+            if kept := await self._end_idle(idle_s):
+                self._refused = {*filter(self._runner.holds, self._refused), *kept}
 
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""

@@ -41,6 +41,8 @@ class IdleEnds:
         self.wakes: Final = wakes
         self.on_end: Callable[[Shard], object] = lambda _shard: None
         """Called before the stop of a shard that ends as idle."""
+        self.unused: Final[dict[Shard, None]] = {}
+        """The shards to report before their timeout; see `end_as_idle`."""
         self._clock: Final = clock
         self._confirm: Final = confirm
         self._reported_at: Final[dict[Shard, float]] = {}
@@ -82,6 +84,7 @@ class IdleEnds:
     def note_stop(self, shard: Shard, *, is_clean: bool) -> None:
         """Confirm the end of a shard that has stopped, if it is final."""
         self._reported_at.pop(shard, None)
+        self.unused.pop(shard, None)
         if (answer := self._answers.pop(shard, None)) is None:
             return
         if shard.is_finished:

@@ -4,6 +4,7 @@ The answer is computed when the shard is about to end, by whichever executor own
 or a crash cannot lose it, and a running shard writes nothing.
 """
 
+import inspect
 import logging
 import math
 from collections.abc import Callable
@@ -11,6 +12,8 @@ from datetime import timedelta
 from typing import Final, NamedTuple
 
 from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator._support.signatures import signature_of
+from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.wire.protocol import HeartbeatAnswer
 
@@ -19,6 +22,32 @@ _log: Final = logging.getLogger("shard_coordinator.assignments")
 SLEEP_MIN_S: Final = 1.0  # a shard that is needed sooner stays
 _SLEEP_MAX_S: Final = 900_000_000.0  # nodes accept little more; the key is then asked again
 _LOG_S: Final = 60.0
+
+
+type WakeFunction = Callable[..., float | timedelta | None]
+
+
+def define_wake(function: WakeFunction, *, has_state: bool) -> tuple[WakeFunction, bool]:
+    """Check a function for `wake_in`. Return it, and whether it takes `state`."""
+    is_generator = inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
+    if not callable(function) or is_async(function) or is_generator:
+        raise TypeError(f"wake_in needs a plain function, which must not wait; got {function!r}")
+    signature = signature_of(function)
+    takes_state = has_state and "state" in list(signature.parameters)[1:]
+    try:
+        signature.bind(None, **({"state": None} if takes_state else {}))
+    except TypeError:
+        offered = "the shard, and may take `state`" if has_state else "only the shard"
+        raise TypeError(f"{function!r} for wake_in must take {offered}") from None
+    return function, takes_state
+
+
+class WakeAnswer(Exception):  # noqa: N818 - it is no error
+    """Answers in place of the program's function, whose inputs are not available."""
+
+    def __init__(self, in_s: float | None) -> None:
+        super().__init__(in_s)
+        self.in_s: Final = in_s
 
 
 class WakeSource(NamedTuple):
@@ -66,6 +95,8 @@ class Wakes:
         """Return the seconds until the shard is needed. They are 0 in any doubt, or infinite."""
         try:
             return _seconds(source.in_s(shard))
+        except WakeAnswer as answer:
+            return _seconds(answer.in_s)
         except Exception, SystemExit:  # noqa: BLE001 - one shard's code must not end the process
             if self._error_log.allows(self._clock()):
                 _log.exception("wake_in_failed shard=%r hint=%s", shard.key, "the shard stays")
