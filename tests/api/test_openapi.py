@@ -8,11 +8,7 @@ import re
 
 import msgspec
 import pytest
-from openapi_schema_validator import OAS31Validator
 
-from coordinator.api.routes import ROUTES
-from coordinator.api.schemas.actions import ReasonRequest
-from coordinator.api.schemas.shards import ParkRequest
 from shard_coordinator.wire import protocol
 from tests.api.client import ApiClient
 from tests.api.responses import OPENAPI_DOCUMENT
@@ -84,17 +80,6 @@ def test_request_fields_have_no_default_keyword():
     assert [name for name, schema in fields.items() if '"default":' in json.dumps(schema)] == []
 
 
-@pytest.mark.parametrize("body", [{"reason": "x"}, {"expires_in_s": 5}, {"create": True}])
-def test_only_a_park_allows_its_options_among_the_routes_that_share_its_schema(body):
-    routes = [route for route in ROUTES if route.body in {ParkRequest, ReasonRequest}]
-    assert {route.body for route in routes} == {ParkRequest, ReasonRequest}
-    for route in routes:
-        content = OPERATIONS[route.operation_id]["requestBody"]["content"]["application/json"]
-        schema = content["schema"] | {"components": {"schemas": SCHEMAS}}
-        is_accepted = body.keys() <= set(route.body.__struct_fields__)
-        assert OAS31Validator(schema).is_valid(body) == is_accepted, route.operation_id
-
-
 def nested_objects(value):
     """Yield every JSON object in a value."""
     if isinstance(value, dict):
@@ -117,7 +102,7 @@ def test_every_number_has_64_bits(kind, expected):
 )
 def test_an_absent_response_field_means_the_same_as_in_the_kit(record):
     """An older node omits newer fields, and a generated client then uses the document's default."""
-    properties = SCHEMAS[record.__name__]["properties"]
+    properties = SCHEMAS[record.__name__.replace("Answer", "Response")]["properties"]
     fields = {field.name: field for field in msgspec.structs.fields(record)}
     assert fields.keys() <= properties.keys()
     assert all(name.startswith("accepts_") for name in properties.keys() - fields.keys())

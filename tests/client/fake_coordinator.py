@@ -134,7 +134,6 @@ class FakeCoordinator:
             "cursor": self._cursor,
             "on_lease_loss": self.on_lease_loss,
             "not_renewed": self.not_renewed,
-            "accepts_unused": True,
             **self.flags,
         }
         return self.heartbeat_override or self._ok(renewal)

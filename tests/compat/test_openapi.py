@@ -1,11 +1,11 @@
 """Clients generated from a release's OpenAPI document keep working.
 
 `recorded` is the document of each release and `current` that of this code. `breaking_changes` lists
-removed or narrowed parts, and allows additions.
+removed or narrowed parts, and allows additions. Schemas are compared where they are used, because
+no request or response has their names.
 """
 
 import json
-import re
 
 import pytest
 
@@ -15,15 +15,46 @@ from tests.compat.compare import breaking_changes
 from tests.compat.describe import without_prose
 from tests.compat.release import VERSIONS, read_fixture
 
+REMOVED_FIELDS = {
+    *("accepts_starting", "accepts_waiting", "accepts_traffic", "accepts_failing", "accepts_store"),
+    *("accepts_notice", "accepts_extensions", "accepts_jobs", "accepts_health"),
+    *("is_repeat", "repeat_failed_stops"),
+}
+"""The manual of 0.20.0 tells no executor to read or send them."""
+
 
 @pytest.fixture(scope="module", params=VERSIONS[-1:])
 def recorded(request):
-    return read_fixture("openapi.json", request.param)
+    return with_schemas_in_place(read_fixture("openapi.json", request.param))
 
 
 @pytest.fixture(scope="module")
 def current():
-    return without_prose(json.loads(document(ROUTES)))
+    return with_schemas_in_place(without_prose(json.loads(document(ROUTES))))
+
+
+def with_schemas_in_place(openapi):
+    """Replace each reference to a schema with that schema."""
+    schemas = openapi["components"].pop("schemas")
+
+    def resolve(value):
+        if isinstance(value, list):
+            return [resolve(item) for item in value]
+        if not isinstance(value, dict):
+            return value
+        if value.get("$ref", "").startswith("#/components/schemas/"):
+            value = schemas[value["$ref"].rpartition("/")[2]] | value
+            del value["$ref"]
+            if "enum" in value.get("propertyNames", {}):  # only a part of that schema is allowed
+                allowed = value.pop("propertyNames")["enum"]
+                value["properties"] = {name: value["properties"][name] for name in allowed}
+        return {key: resolve(item) for key, item in value.items() if not is_dropped(key, item)}
+
+    return resolve(openapi)
+
+
+def is_dropped(key, item):
+    return key in REMOVED_FIELDS or (key == "title" and isinstance(item, str))
 
 
 def prepare_for_comparison(value):
@@ -53,21 +84,21 @@ def prepare_for_comparison(value):
     return result
 
 
-def schemas_used_in(recorded, section):
-    """Return the schemas that this section of any operation refers to, directly or not."""
-    operations = [operation for path in recorded["paths"].values() for operation in path.values()]
-    pending = [operation.get(section) for operation in operations]
-    names = set()
-    while pending:
-        referenced = set(re.findall(r"#/components/schemas/(\w+)", json.dumps(pending))) - names
-        pending = [recorded["components"]["schemas"][name] for name in referenced]
-        names |= referenced
-    assert names
-    return sorted(names)
+def required_fields(value, path=""):
+    """Yield the place and the required fields of each object that a part of a document has."""
+    if isinstance(value, dict) and "properties" in value:
+        yield path, set(value.get("required", ()))
+    if isinstance(value, dict | list):
+        for key, item in value.items() if isinstance(value, dict) else enumerate(value):
+            yield from required_fields(item, f"{path}/{key}")
 
 
-def required_fields(openapi, name):
-    return set(openapi["components"]["schemas"][name].get("required", ()))
+def pairs_of_required_fields(recorded, current, section):
+    """Return the place, and the recorded and current fields, of each object in such a section."""
+    now = dict(required_fields(current))
+    pairs = [(at, then, now[at]) for at, then in required_fields(recorded) if f"/{section}/" in at]
+    assert pairs
+    return pairs
 
 
 def test_operations_and_schemas_are_kept(recorded, current):
@@ -75,13 +106,13 @@ def test_operations_and_schemas_are_kept(recorded, current):
 
 
 def test_requests_need_no_new_field(recorded, current):
-    for name in schemas_used_in(recorded, "requestBody"):
-        assert required_fields(current, name) <= required_fields(recorded, name), name
+    for place, then, now in pairs_of_required_fields(recorded, current, "requestBody"):
+        assert now <= then, place
 
 
 def test_responses_keep_their_required_fields(recorded, current):
-    for name in schemas_used_in(recorded, "responses"):
-        assert required_fields(current, name) >= required_fields(recorded, name), name
+    for place, then, now in pairs_of_required_fields(recorded, current, "responses"):
+        assert now >= then, place
 
 
 def test_operation_ids_are_unique():

@@ -69,29 +69,22 @@ def test_vectors_match_the_javascript_example():
     assert output.split() == [shard for _, _, shard in VECTORS]
 
 
-CONSTANT_FLAGS = {
-    *("accepts_starting", "accepts_waiting", "accepts_traffic", "accepts_failing", "accepts_store"),
-    *("accepts_notice", "accepts_extensions", "accepts_jobs", "accepts_health"),
-}
-"""The last release's kit reads them. The pages omit them, so that the next release may too."""
-
-
 @pytest.mark.parametrize(
     ("heading", "schema"),
     [("Request field", HeartbeatRequest), ("Response field", HeartbeatResponse)],
 )
 def test_every_heartbeat_field_is_described(heading, schema):
     described = {name for names, _ in table_rows(heading) for name in re.findall(r"\w+", names)}
-    assert described == set(schema.__struct_fields__) - CONSTANT_FLAGS
+    assert described == set(schema.__struct_fields__)
 
 
 def test_absent_response_fields_mean_what_openapi_says():
     assert "A flag that a response omits is false" in TEXT
-    properties = OPENAPI_DOCUMENT["components"]["schemas"]["HeartbeatAnswer"]["properties"]
+    properties = OPENAPI_DOCUMENT["components"]["schemas"]["HeartbeatResponse"]["properties"]
     defaults = {name: schema.get("default") for name, schema in properties.items()}
     rows = {name.strip("`"): text for name, text in table_rows("Response field")}
     for name, default in defaults.items():
-        if isinstance(default, bool | float | str) and name not in CONSTANT_FLAGS:
+        if isinstance(default, bool | float | str):
             (stated,) = re.findall(r"Absent means `?(\w+)", rows[name]) or ["false"]
             assert default == (stated if isinstance(default, str) else json.loads(stated)), name
 

@@ -316,7 +316,6 @@ class HeartbeatAnswer(Struct, frozen=True):
     regressions: int = 0  # shards that began to fail here, and are not known to be broken
     backoff: str = ""  # why the executor is backed off: "failed_starts" or "crashes"
     is_outage: bool = False  # most of the namespace fails
-    accepts_unused: bool = False  # a leader without it is too old for this kit
     accepts_clean_stops: bool = False  # false until every node has been upgraded
     accepts_ends: bool = False  # false until every node has been upgraded
     wakes_are_full: bool = False

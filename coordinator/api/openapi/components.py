@@ -14,27 +14,6 @@ import msgspec
 from coordinator.api.openapi.kit_records import SENT_TYPES, is_kit_record, require_sent_fields
 from coordinator.config.policy import POLICY_DESCRIPTIONS
 
-_PUBLISHED_NAMES: Final = {
-    "CapacityView": "CapacityAnswer",
-    "CordonRequest": "OrderRequest",
-    "EpochFloor": "EpochFloorAnswer",
-    "EventsPage": "EventsAnswer",
-    "ExecutorView": "ExecutorRecord",
-    "FieldProblem": "FieldError",
-    "HistoryView": "HistoryAnswer",
-    "HoldsPage": "HoldsAnswer",
-    "ParkRequest": "ReasonRequest",
-    "PlanExecutorView": "SeatView",
-    "PlanView": "PlanAnswer",
-    "PoolsPage": "PoolsAnswer",
-    "Strike": "StrikeView",
-    "WhatIfView": "WhatIfAnswer",
-}
-"""Schema names that differ from their class names. Generated clients name their types after the
-schemas, so a renamed class must be listed here."""
-_PUBLISHED_WITHIN_ANOTHER: Final = frozenset({"ReasonRequest"})
-"""Classes whose schema is that of a wider one. The park was released with this schema's name, and
-has gained options since. Another name would break code that uses a regenerated client."""
 _NUMBER_FORMATS: Final = {"integer": "int64", "number": "double"}
 """Without a format, generators choose 32 bits, which cannot hold an epoch."""
 
@@ -46,26 +25,13 @@ def typed_schema(kind: str) -> dict[str, Any]:
     return {"type": kind}
 
 
-def published_name(class_name: str) -> str:
-    """Return the name of a class in the document. `*Response` is published as `*Answer`."""
-    return _PUBLISHED_NAMES.get(class_name, class_name.replace("Response", "Answer"))
-
-
 def schema_ref(class_name: str) -> dict[str, str]:
     """Return a JSON reference to the schema of a class."""
-    return {"$ref": f"#/components/schemas/{published_name(class_name)}"}
-
-
-def request_schema(body: type) -> dict[str, Any]:
-    """Refer to the schema of a request. If that is wider, allow only the class's own fields."""
-    schema: dict[str, Any] = schema_ref(body.__name__)
-    if body.__name__ in _PUBLISHED_WITHIN_ANOTHER:
-        schema["propertyNames"] = {"enum": [field.name for field in msgspec.structs.fields(body)]}
-    return schema
+    return {"$ref": f"#/components/schemas/{class_name}"}
 
 
 def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
-    """Return the schemas of the given bodies and their nested types, by published name."""
+    """Return the schemas of the given bodies and their nested types, by class name."""
     types = [*SENT_TYPES.values(), *requests, *responses]
     references, schemas = msgspec.json.schema_components(types, ref_template="{name}")
     for (record, field), sent in zip(SENT_TYPES, references, strict=False):
@@ -87,11 +53,7 @@ def build_schemas(requests: set[type], responses: set[type]) -> dict[str, Any]:
             if default not in (None, "", [], (), {}):
                 note = f"Default: `{msgspec.json.encode(default).decode()}`."
                 schema["description"] = f"{schema.get('description', '')} {note}".lstrip()
-    return {
-        published_name(name): _publish(schema) | {"title": published_name(name)}
-        for name, schema in sorted(schemas.items())
-        if name not in _PUBLISHED_WITHIN_ANOTHER
-    }
+    return {name: _publish(schema) for name, schema in sorted(schemas.items())}
 
 
 def _allow_null(schema: dict[str, Any]) -> dict[str, Any]:

@@ -59,8 +59,6 @@ SENT_TYPES: Final[dict[tuple[type, str], Any]] = {
     (views.ZoneView, "status"): _GroupStatus,
 }
 """The type that a node sends, by record and field, where the kit accepts more."""
-_OPTIONAL_JOB_FIELDS: Final = frozenset({"state", "running_s", "late_s"})
-"""A node sends these fields of a `JobView` too, but they were published as optional."""
 
 
 def is_kit_record(record: type) -> bool:
@@ -75,9 +73,6 @@ def sent_fields(record: type) -> list[str]:
 
 def require_sent_fields(record: type, schema: dict[str, Any]) -> None:
     """Make the fields that a node always sends required, and remove the kit's defaults."""
-    optional = _OPTIONAL_JOB_FIELDS if issubclass(record, views.JobView) else ()
-    schema["required"] = [name for name in sent_fields(record) if name not in optional]
-    for name, field in schema["properties"].items():
+    schema["required"] = sent_fields(record)
+    for field in schema["properties"].values():
         field.pop("default", None)
-        if name in optional:
-            field["default"] = None

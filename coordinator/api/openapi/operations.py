@@ -15,7 +15,6 @@ from coordinator.api.http.problems import PROBLEM_TYPE, PROBLEMS, Problem
 from coordinator.api.http.query import DURATION_LENGTH_MAX, EXECUTOR_ID, IDEMPOTENCY_KEY
 from coordinator.api.openapi.components import (
     build_schemas,
-    request_schema,
     schema_ref,
     typed_schema,
 )
@@ -134,7 +133,7 @@ def _build_operation(route: Route, routes: Sequence[Route]) -> dict[str, Any]:
         has_required_field = any(field.required for field in msgspec.structs.fields(route.body))
         operation["requestBody"] = {
             "required": has_required_field or not route.body_is_optional,
-            "content": _content(route, request_schema(route.body)),
+            "content": _content(route, schema_ref(route.body.__name__)),
         }
     return operation
 

@@ -39,19 +39,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     not_renewed: tuple[str, ...] = ()
     """Shards excluded from the renewal, because their release is overdue or they have another
     owner. Stop them at once."""
-    accepts_starting: bool = False
-    """Always true, like the other `accepts_*` flags. Executors that check them keep working."""
-    accepts_waiting: bool = False  #: Always true.
-    accepts_traffic: bool = False  #: Always true.
-    accepts_failing: bool = False  #: Always true.
 
     give_up: list[ClaimRecord] | UnsetType = UNSET
     """Failing shards to try elsewhere. Stop each, and then acknowledge it as `failed`."""
-    accepts_store: bool = False  #: Always true.
-    accepts_notice: bool = False  #: Always true.
-    accepts_extensions: bool = False  #: Always true.
-    accepts_jobs: bool = False  #: Always true.
-    accepts_health: bool = False  #: Always true.
     accepts_memory: bool = False  #: A heartbeat's `process` may include `memory`.
     wants_idle_offers: bool | UnsetType = UNSET
     """True if the executor's shards are limited in number, and may end. With an idle timeout, offer
@@ -189,7 +179,6 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     clean_stops: list[ClaimRecord] = []
     """Shards that ran, and have stopped in time and without an error. This releases nothing, so
     send it with `released`, or before you deregister. It needs `accepts_clean_stops`."""
-    is_repeat: bool = False  #: Ignored.
     is_early: bool = False
     """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""
     only_new: bool = False
@@ -217,7 +206,6 @@ class CursorResponse(Struct, frozen=True, kw_only=True):
     """Present if the request has `idle` or `finished`: the keys that are exempt from retirement."""
     pinned: list[str] | UnsetType = UNSET
     """The `finished` keys that are kept only because of a pin. Absent if there are none."""
-    repeat_failed_stops: bool | UnsetType = UNSET  #: Never sent. Generated clients may name it.
 
 
 class OwnersRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):

@@ -54,19 +54,10 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         # No shard is excluded from the lease, and the node understands the heartbeat field
         # `starting`. A report interval of 0 requests the shard list in the next heartbeat.
         "not_renewed": [],
-        "accepts_starting": True,
-        "accepts_waiting": True,
-        "accepts_traffic": True,
-        "accepts_store": True,
-        "accepts_health": True,
         "accepts_memory": True,
         "accepts_unused": True,
         "accepts_clean_stops": True,
         "accepts_ends": True,
-        "accepts_notice": True,
-        "accepts_extensions": True,
-        "accepts_jobs": True,
-        "accepts_failing": True,
         "report_interval_s": 0.0,
         "release_timeout_s": 30.0,
     }
@@ -308,15 +299,3 @@ async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
         api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a"),
     )
     await wait_for_assignments(api, ns_path, "e1-b", count=2)
-
-
-async def test_a_failed_stop_is_recorded_if_its_executor_marks_it_as_a_repeat(api: ApiClient):
-    """A released manual told executors to send `is_repeat`."""
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1")
-    stop = {"key": "a", "epoch": 1, "cause": "error", "error": "disk full"}
-    body = {"incarnation": "e1-a", "failed_stops": [stop], "is_repeat": True}
-    response = await api.post(f"{ns_path}/executors/e1/acks", body)
-    assert response.body.keys() == {"cursor"}
-    events = (await api.get(f"{ns_path}/events")).body["events"]
-    assert [event["shard"] for event in events if event["kind"] == "stop_failed"] == ["a"]

@@ -4,7 +4,6 @@
 """
 
 import asyncio
-import contextlib
 import logging
 import math
 import os
@@ -39,7 +38,6 @@ _log: Final = logging.getLogger("shard_coordinator.heartbeats")
 
 # The API's defaults, used until the first response.
 NO_RESPONSE: Final = HeartbeatAnswer(lease_ttl_s=10.0, heartbeat_interval_s=2.0, cursor="")
-_TOO_OLD: Final = "the leader's release is too old for this kit; upgrade the nodes first"
 _REJECTION_LOG_S: Final = 60.0
 _UNDO_BY_STATUS: Final = {"cordoned": "uncordon", "draining": "undrain", "drained": "undrain"}
 # The longest lease accepted, far above any valid policy. A corrupt response must not grant an
@@ -263,7 +261,6 @@ class HeartbeatSender:
         heartbeat, report, sent_at, was_leaving, seen = attempt
         renewal = response.renewal
         cursor = _checked_cursor(renewal, response.status, seen)
-        await self._check_release(renewal)
         self._cluster_id = cursor.cluster_id
         self.cut_off = cut_off_cause(renewal)
         self._apply_settings(renewal)
@@ -287,18 +284,6 @@ class HeartbeatSender:
         self.joined.set()
         if was_leaving:
             self.leave_acknowledged.set()
-
-    async def _check_release(self, renewal: HeartbeatAnswer) -> None:
-        """Refuse to join under a leader that is too old. Running shards keep their lease."""
-        if renewal.accepts_unused:
-            return
-        if not self.joined.is_set():
-            call = calls.deregister(self._profile.namespace, self._profile.name, self.incarnation)
-            with contextlib.suppress(errors.ShardCoordinatorError):  # its lease then expires
-                await self._connection.once(call, timeout_s=self._timeout_s)
-            raise errors.Conflict(_TOO_OLD, reason="conflict")
-        if self.response.accepts_unused:
-            _log.error("leader_too_old executor=%s hint=%s", self._profile.name, _TOO_OLD)
 
     def _apply_settings(self, renewal: HeartbeatAnswer) -> None:
         if not self.has_response:

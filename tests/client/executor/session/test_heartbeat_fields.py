@@ -14,7 +14,7 @@ from typing import NamedTuple
 import pytest
 
 from coordinator.core.tracking.intake import record_heartbeat
-from shard_coordinator import Conflict, LeaseState, LoadRecorder
+from shard_coordinator import LeaseState, LoadRecorder
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.wire.protocol import Cursor
 from shard_coordinator.wire.traffic import Traffic
@@ -180,16 +180,6 @@ async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_o
             await asyncio.sleep(30)
             assert states == [LeaseState.CONNECTED]
     assert caplog.text.count("reports_rejected") == (traffic is not failing_traffic)
-    assert caplog.text.count("leader_too_old") == is_old_node
-
-
-async def test_an_executor_does_not_join_under_a_leader_that_is_too_old():
-    async with LocalCluster(shard_count=1) as cluster:
-        transport = DowngradableTransport(cluster)
-        transport.is_old_node = True
-        with pytest.raises(Conflict, match="upgrade the nodes"):
-            async with cluster.executor("e", on_start=noop, on_stop=noop, transport=transport):
-                pass
 
 
 @pytest.mark.parametrize("place", ["start", "task", "stop", "keys", "store"])
