@@ -159,6 +159,8 @@ class BadFile(ShardCoordinatorError, ValueError):
 class Misdirected(ShardCoordinatorError):
     """A request reached a process that does not own the shard."""
 
+    _is_from_kit = False  # see `ownership/requests.py`
+
 
 class LeaseLost(ShardCoordinatorError):
     """The executor may no longer act on the shard."""

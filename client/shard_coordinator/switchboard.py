@@ -1,20 +1,23 @@
 """Request dispatch for a process that is both an executor and a router."""
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping
 from contextlib import asynccontextmanager
 from dataclasses import replace
 from functools import partial
 from typing import Final
 
-from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.contexts import executor_context
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.tasks import shielded
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.lifecycle import Phase
-from shard_coordinator.ownership.activity import Block
 from shard_coordinator.ownership.lease import LeaseState
+from shard_coordinator.ownership.requests import Request
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.routing.attempts import CALL_TIMEOUT_S, RETRY_S, Attempts
 from shard_coordinator.routing.batches import BATCH_SIZE, BatchCall, BatchResult
 from shard_coordinator.routing.receipts import Taken, wait_until_owned
@@ -47,6 +50,7 @@ class Switchboard:
         self._executor: Final = executor
         self._router: Final = router
         self._clock: Final = clock
+        self._receiving: Final[set[asyncio.Task[Taken]]] = set()
         routes = router._routes  # noqa: SLF001 - internal to the kit
         self._routes: Final = replace(routes, local=_LocalExecutor(executor), clock=clock)
 
@@ -75,7 +79,7 @@ class Switchboard:
             self._clock,
         )
         if shard is None:
-            raise errors.Misdirected(f"shard {key!r} is not owned by {self._executor.name!r}")
+            raise refusal(f"shard {key!r} is not owned by {self._executor.name!r}")
         shard.touch()
         return shard
 
@@ -95,9 +99,10 @@ class Switchboard:
     ) -> T:
         """Return `await here(shard)` for a local shard, otherwise `await there(owner)`.
 
-        If `there` raises `Misdirected`, the request is retried with the next owner until
-        `timeout_s` passes, and then `TimedOut` is raised. Other errors propagate. In an open
-        namespace, an unknown shard is created.
+        If either raises `Misdirected`, the request is retried with the next owner until `timeout_s`
+        passes, and then `TimedOut` is raised. Other errors propagate. In an open namespace, an
+        unknown shard is created. If the kit refuses a step of `here` after an earlier one has
+        succeeded, the error is `OutcomeUnknown`.
 
         `here` counts as running work. A long poll should return the shard, and wait afterwards.
         """
@@ -114,11 +119,22 @@ class Switchboard:
     ) -> BatchResult[K]:
         """Like `Router.call_many` with `there`, but `Executor.receive` gives local keys to `here`.
 
-        The process that gets a batch from `there` passes it to its own `Executor.receive`.
+        The process that gets a batch from `there` passes it to its own `Executor.receive`. As in
+        that process, handlers go on if the caller is cancelled, though only for `timeout_s`.
         """
 
+        async def receive(batch: dict[str, V]) -> Taken:
+            async with asyncio.timeout(timeout_s):
+                return await self._executor.receive(batch, here)
+
         def send(address: str | None, batch: dict[str, V]) -> Awaitable[Taken]:
-            return self._executor.receive(batch, here) if address is None else there(address, batch)
+            if address is not None:
+                return there(address, batch)
+            # The handlers are work of their own shards, which the sender's stop must not cut.
+            task = asyncio.create_task(receive(batch), context=executor_context())
+            self._receiving.add(task)
+            task.add_done_callback(self._receiving.discard)
+            return shielded(task)
 
         call = BatchCall(self._routes, items, send, timeout_s=timeout_s, batch_size=batch_size)
         return await call.run()
@@ -127,7 +143,7 @@ class Switchboard:
     async def serving(self, key: str, *, timeout_s: float = 0.0) -> AsyncIterator[Shard]:
         """Like `owned`, and count the block as a request in progress, as `call` does for `here`."""
         shard = await self.owned(key, timeout_s=timeout_s)
-        with Block(shard.activity, "a request"):
+        with Request(shard):
             yield shard
 
     async def finish_requests(self, shard: Shard) -> bool:

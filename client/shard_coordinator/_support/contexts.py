@@ -1,4 +1,4 @@
-"""The context variables that say for which run or job the current code works."""
+"""The context variables that say for which run the current code works."""
 
 import asyncio
 import contextvars
@@ -12,6 +12,14 @@ OnPoolCall = Callable[[Future[Any], asyncio.Future[Any]], object]
 
 class RunContext(Protocol):
     """What the hooks need of a run."""
+
+    @property
+    def activity(self) -> object:
+        """That of its shard."""
+
+    @property
+    def is_in_clean_up(self) -> bool:
+        """Whether its stop has begun to cancel its tasks, or to run its stop code."""
 
     def start_task(self, work: Coroutine[Any, Any, Any], create: CreateTask) -> asyncio.Task[Any]:
         """Create a task in the run's context."""
@@ -38,10 +46,6 @@ current_executor: Final = contextvars.ContextVar[object]("executor", default=Non
 """Identifies the executor for which the running code works, so that a test can kill it."""
 on_pool_call: Final = contextvars.ContextVar[OnPoolCall | None]("on_pool_call", default=None)
 """Gets each call of a scheduled job in a pool of any kind, and the future that the job awaits."""
-job_attempt: Final = contextvars.ContextVar[Callable[[], object] | None](
-    "job_attempt", default=None
-)
-"""In the code of a scheduled job, a weak reference to its attempt."""
 calling_task: Final = contextvars.ContextVar[Callable[[], asyncio.Task[Any] | None]](
     "calling_task", default=lambda: None
 )

@@ -95,6 +95,12 @@ class Exchange(Progress, Use):
         return not self.is_complete
 
     @property
+    def is_repeatable(self) -> bool:
+        """Whether it is a WebSocket, an event stream or a poll."""
+        is_socket = self._scope["type"] == "websocket"
+        return is_socket or record_of(self._scope).is_declared_poll or not self.is_work
+
+    @property
     def is_ending(self) -> bool:
         """Whether a stop has ended it, so that `finish` must be called."""
         return self._state is not _State.RUNNING

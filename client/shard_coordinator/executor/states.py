@@ -9,13 +9,13 @@ from dataclasses import replace
 from typing import Any, Final, Protocol, runtime_checkable
 
 from shard_coordinator._support.signatures import signature_of
-from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskInputs
 from shard_coordinator.executor.state_file import FileMarks
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.work import note_step, refusal
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
 
@@ -76,13 +76,14 @@ class ShardStates[T]:
         """Return the shard's state. Thread-safe."""
         opened = self._require_open(shard)
         value: T = opened if self._store is None else opened.value
+        note_step()
         return value
 
     def _require_open(self, shard: Shard) -> Any:
         try:
             return self._opened[shard]
         except KeyError:
-            raise Misdirected(f"the state of {shard!r} is not loaded here") from None
+            raise refusal(f"the state of {shard!r} is not loaded here") from None
 
     def task_inputs(self, function: ShardTask) -> TaskInputs:
         """Return the inputs that a task function names after the shard."""

@@ -3,50 +3,40 @@
 import abc
 import asyncio
 import contextlib
-import contextvars
-import logging
 import math
 import threading
-import weakref
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.contexts import calling_task, current_run, job_attempt
+from shard_coordinator._support.contexts import current_run
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator.errors import LeaseLost
+from shard_coordinator.ownership.progress import BlockRecord, ThreadWait
+from shard_coordinator.ownership.stop_record import StopRecord
+from shard_coordinator.ownership.work import STATE_USE, Work, running_job
 
-_log: Final = logging.getLogger("shard_coordinator.keeper")
+if TYPE_CHECKING:
+    from shard_coordinator.ownership.blocks import Block
 
 _CONNECTION_S: Final = 1.0
 
-STATE_USE: Final = "a use of stored state"
-"""The `what` of the blocks that `Stored.use` opens."""
 VALUE_LOST: Final = "the stored value can no longer be saved"
 """The message with which a store cancels the task that uses such a value."""
-# A shard's own tasks may hold its state for as long as they run, so only a short use is work.
-_STATE_USE_S: Final = 2.0
 # A request stops being work without an event, as when its response turns out to be a stream.
 _REQUEST_CHECK_S: Final = 0.1
 _REFUSALS_MAX: Final = 10  # in a row; correct code may try a few blocks after one was refused
-
-_open_blocks: Final = contextvars.ContextVar[tuple["Block", ...]]("open_blocks", default=())
-request_blocks: Final = contextvars.ContextVar["RequestBlocks | None"]("blocks", default=None)
-"""A request sets this to follow its blocks, and those of its tasks and threads."""
-running_request: Final = contextvars.ContextVar["weakref.ref[Use] | None"]("request", default=None)
-"""The request to which the running code belongs. Its tasks may outlive it."""
-batch_handler: Final = contextvars.ContextVar["Block | None"]("batch_handler", default=None)
-"""The block around the running handler of a batch's key.
-
-Further blocks may begin while it is open. Their refusal would look like a rejection of the key, and
-the sender would repeat the items that were already handled."""
 
 
 def current_task() -> asyncio.Task[Any] | None:
     """Like `asyncio.current_task`, but also for a thread without an event loop."""
     loop = running_loop()
     return None if loop is None else asyncio.current_task(loop)
+
+
+def current_worker() -> object:
+    """Return the running task, or else the running thread."""
+    return current_task() or threading.current_thread()
 
 
 class ClosedByStop(ConnectionResetError):  # noqa: N818 - names the event
@@ -68,6 +58,8 @@ class Use:
     """The run of the shard's task that it belongs to."""
     needs_task = False
     """Whether it may use the state of the shard's task, which a move then lets go on."""
+    inner_work: set[Work] | None = None
+    """If it is a set, it has the open blocks of this use's code, of any shard."""
 
     @property
     def is_work(self) -> bool:
@@ -77,6 +69,11 @@ class Use:
     @property
     def is_request(self) -> bool:
         """Whether a client waits for its response."""
+        return False
+
+    @property
+    def is_repeatable(self) -> bool:
+        """Whether its client sends it again by design, however far it has come."""
         return False
 
     @property
@@ -98,6 +95,16 @@ class Use:
     def loses_work_if_interrupted(self) -> bool:
         """Whether `interrupt` counts as an interruption of work."""
         return self.is_work
+
+    def admits_late(self, block: Use, *, is_looping: bool) -> bool:
+        """Whether its code may begin this block although the shard is stopping; see `work.py`."""
+        if block.what == STATE_USE:  # a change of two keys needs the second
+            return not self.ends_with_stop
+        return self.is_work and not (self.is_counted or is_looping)
+
+    def end_in(self, activity: Activity, error: BaseException | None) -> None:  # noqa: ARG002
+        """Record that its code has ended, with this error."""
+        activity.end(self)
 
     def disconnect(self, now: float) -> None:
         """End a use that is not work. A stop calls this repeatedly until it has ended."""
@@ -174,6 +181,10 @@ class ShardTaskScope(abc.ABC):
 
     # Only a run that infers what its task means needs these.
 
+    def is_between_blocks(self, block: Block) -> bool:  # noqa: ARG002
+        """Whether the refusal of this block is the way in which its loop ends."""
+        return False
+
     def note_refused_thread(self, block: Block) -> None:  # noqa: B027
         """Note that a thread is refused this block, even one without the run's context."""
 
@@ -217,32 +228,26 @@ class Activity:
         "_state_changed_at",
         "_used_at",
         "asked_at",
-        "awaits_retry",
-        "block_done_at",
-        "blocks_done",
+        "blocks",
         "clock",
         "commands",
         "finished_at",
         "flushes",
-        "has_block_failed",
-        "has_had_block",
         "has_only_refused",
-        "has_only_threads",
         "holds_messages",
         "is_kept",
         "is_limited",
-        "is_stop_unclean",
         "is_wanted",
-        "last_worker",
         "on_begin",
-        "on_only_threads",
         "scope",
-        "waits_for_job",
+        "state_uses_end_at",
+        "stop_record",
+        "thread_wait",
         "was_requested",
         "was_unlisted",
     )
 
-    def __init__(self, clock: Callable[[], float]) -> None:  # noqa: PLR0915 - one per field
+    def __init__(self, clock: Callable[[], float]) -> None:
         self.clock: Final = clock
         self._requests: Final[dict[object, float]] = {}  # when each began
         self._used_at = clock()
@@ -258,20 +263,11 @@ class Activity:
         """Whether an exit has no time left for new requests."""
         self.is_wanted = False
         """Whether the shard has to stop here, now or when its work has ended."""
-        self.is_stop_unclean = False
-        """Whether work was cut or left running, or state may be lost. It is never cleared."""
+        self.stop_record: Final = StopRecord()
+        self.thread_wait: Final = ThreadWait()
+        self.blocks: Final = BlockRecord()
         self.holds_messages = False
         """Whether a stop holds the further messages of its WebSockets, so that new ones wait."""
-        self.blocks_done, self.block_done_at = 0, -math.inf
-        """How many `in_use` blocks have succeeded since a run last failed, and when one did."""
-        self.has_had_block = False
-        """Whether the program has ever called `Shard.in_use`."""
-        self.has_block_failed = False
-        """Whether the last of the run's blocks to end has raised an error."""
-        self.awaits_retry = False
-        """Whether work on the shard's `state` has failed, and its task has not restarted yet."""
-        self.last_worker: object = None
-        """Identifies the task or thread that last left a `Block`."""
         self.finished_at: float | None = None
         """When `Shard.finish` takes effect. The shard is closed from then on."""
         self._saves = 0
@@ -282,15 +278,12 @@ class Activity:
         """For each command without a stop timeout, a function that ends it as running work."""
         self.scope: ShardTaskScope | None = None
         """The current run of the shard's task, if it has one."""
+        self.state_uses_end_at = -math.inf
+        """Until when a queued stop has time for the task's longer uses of stored state."""
         self.is_kept: Callable[[], bool] = lambda: False
         """Whether a list of keys keeps the shard, however long it is idle."""
         self.on_begin: Callable[[], object] = lambda: None
         """Called in the thread of each request, once `requests` includes it."""
-        self.has_only_threads = False
-        """Whether a stop has no code left to run, and only waits for calls in threads."""
-        self.on_only_threads: Callable[[], object] = lambda: None
-        self.waits_for_job = False
-        """Whether its stop waits for a job's thread, which may go on for any time."""
         self.was_unlisted = False
         """Whether a list of keys finished the shard. If that is refused, its task must go on."""
         self.was_requested = False
@@ -306,33 +299,17 @@ class Activity:
         self._saves = count
         self.notify()
 
-    def note_only_threads(self) -> None:
-        """Set `has_only_threads`, which lets another stop begin. Call this on the event loop."""
-        self.has_only_threads = True
-        self.on_only_threads()
-
     def own_scope(self) -> ShardTaskScope | None:
-        """Return the scope of the running code if it belongs to this shard's task."""
-        return None if self.scope is None else self.scope.of_caller()
+        """Return the scope of the running code if it belongs to this shard's task.
+
+        A scope may claim code without its context, so a job's code is ruled out first.
+        """
+        return None if self.scope is None or running_job() else self.scope.of_caller()
 
     def note_stop_seen(self) -> None:
         """Tell the shard's task, if that is the running code, that it has learned of a stop."""
         if (scope := self.own_scope()) is not None:
             scope.set_stop_seen(is_seen=True)
-
-    def hold_blocks_of_current_task(self) -> None:
-        """Mark the open blocks of a generator that has reached its `yield` as `ends_with_stop`."""
-        task = asyncio.current_task()
-        for use in self.requests():
-            if isinstance(use, Block) and task and use.worker == weakref.ref(task):
-                use.is_held = True
-
-    def blocks_with_state(self) -> set[Block]:
-        """Return requests' open blocks of `Stored.use`, and those around them or inside them."""
-        blocks = {use for use in self.requests() if isinstance(use, Block)}
-        uses = {block for block in blocks if block.what == STATE_USE and not block.may_last}
-        inner = {block for block in blocks if not uses.isdisjoint(block.enclosing)}
-        return blocks & uses.union(inner, *(use.enclosing for use in uses))
 
     def awaited_requests(self) -> dict[object, float]:
         """Return the requests that can end before the stop code runs, and when each began."""
@@ -357,22 +334,13 @@ class Activity:
 
     def _note_use(self) -> None:
         """A job's run is left out, because the scheduler decides what its end means."""
-        attempt = job_attempt.get()
-        if attempt is None or attempt() not in self._requests:
+        if running_job() not in self._requests:
             self._used_at = self.asked_at = self.clock()
 
     def end_save(self, save: object) -> None:
         """Like `end`, for a save that was registered with `begin`. It is no use of the shard."""
         del self._requests[save]
         self.notify()
-
-    def count_block(self, error: BaseException | None) -> None:
-        """Record how an `in_use` block has ended. A cancelled one proves nothing."""
-        if error is None:
-            self.blocks_done += 1
-            self.block_done_at, self.has_block_failed = self.clock(), False
-        elif isinstance(error, Exception):
-            self.has_block_failed = True
 
     def is_refused_in_a_loop(self, block: Block) -> bool:
         """Count a refusal. Return whether a run's task keeps catching them, and never awaits.
@@ -569,133 +537,3 @@ class Activity:
     def pause_until(self, until: float | None) -> None:
         """Make new requests wait until then. None ends the pause."""
         self._paused_until = until
-
-
-class RequestBlocks(abc.ABC):
-    """The blocks of one request."""
-
-    def __init__(self) -> None:
-        self.open: Final[set[Block]] = set()
-
-    @abc.abstractmethod
-    def admit_late(self, block: Block) -> bool:
-        """Decide whether a block begins although its shard is stopping. Called in its thread."""
-
-
-class Block(Use):
-    """Counts a `with` block as work. An interrupted block raises `LeaseLost` at its `await`."""
-
-    def __init__(self, activity: Activity, what: str) -> None:
-        self._activity: Final = activity
-        self._what: Final = what
-        self._is_cancelled = False
-        self._of_request: Final = request_blocks.get()
-        self.is_held = False  # across a `yield`, or by a clean-up, a paused loop or a store
-        self.scope = activity.own_scope()
-        self._task = current_task()
-        self.is_in_thread: Final = self._task is None
-        self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
-        self.caller: Final = calling_task.get() if self.is_in_thread else self.worker
-        """Returns its task, or the task that has sent it to a thread, if that is known."""
-        self.callers: object = None  # where it was entered, if its run compares blocks
-        self.enclosing: tuple[Block, ...] = ()
-        """The open blocks inside which it, or its task or thread, began.
-
-        They are known in a shard's task, and in a shard that has an open store and no task."""
-        if self.scope is not None or (activity.flushes and activity.scope is None):
-            self.enclosing = tuple(filter(activity.is_open, _open_blocks.get()))
-            _open_blocks.set((*self.enclosing, self))
-        run: object = current_run.get()
-        self.may_last: Final = what == STATE_USE and (run is not None or self.scope is not None)
-        if (
-            run is not self.scope
-            and isinstance(run, ShardTaskScope)
-            and run.activity is not activity
-        ):
-            run.note_other_shard()
-
-    @property
-    def is_nested(self) -> bool:
-        """Whether it began inside an `in_use` block that is still open."""
-        if not self.enclosing:
-            return False
-        is_open = self._activity.is_open
-        return any(block.what != STATE_USE and is_open(block) for block in self.enclosing)
-
-    @property
-    def changes_in_s(self) -> float:
-        """When it stops counting as work."""
-        if self.may_last:
-            return _STATE_USE_S - self._activity.age_s(self)
-        return math.inf
-
-    @property
-    def what(self) -> str:
-        """A short description for operators."""
-        return self._what
-
-    @property
-    def is_work(self) -> bool:
-        """Whether a move waits for it."""
-        return not self.ends_with_stop
-
-    @property
-    def ends_with_stop(self) -> bool:
-        """Whether it spans a generator's `yield`, or is a task's long use of stored state."""
-        if self.may_last and not self.is_held:
-            return self._activity.age_s(self) >= _STATE_USE_S
-        return self.is_held
-
-    def admit_late(self) -> bool:
-        """Decide whether it begins although the shard is stopping."""
-        if self.scope is None and self._activity.is_open(batch_handler.get()):
-            return True
-        if self._what == STATE_USE and self.scope is None and self._is_part_of_awaited_work():
-            return True
-        return self._of_request is not None and self._of_request.admit_late(self)
-
-    def _is_part_of_awaited_work(self) -> bool:
-        """Whether the stop waits for its request, or for a block around it.
-
-        That work may have made half of a change, and need this key for the other half.
-        """
-        if (request := running_request.get()) is not None and self._activity.is_open(request()):
-            return True
-        return any(block.is_work for block in self.enclosing)
-
-    def __enter__(self) -> None:
-        if self._of_request is not None:
-            self._of_request.open.add(self)
-        self._activity.begin(self)
-
-    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        task, self._task = self._task, None
-        self.enclosing = ()  # or blocks that each start their successor would form a chain
-        self._activity.last_worker = self.worker
-        if self._what != STATE_USE:
-            self._activity.count_block(error)
-        self._activity.end(self)
-        if self._of_request is not None:
-            self._of_request.open.discard(self)
-        is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()
-        if is_only_cancellation and isinstance(error, asyncio.CancelledError):
-            raise LeaseLost(f"the shard stopped during this work: {self._what}") from error
-
-    def interrupt(self) -> None:
-        """Cancel the block's task. A thread cannot be cancelled."""
-        if (task := self._task) is not None and not self._is_cancelled:
-            with contextlib.suppress(RuntimeError):  # the event loop has closed
-                task.get_loop().call_soon_threadsafe(self._cancel)
-
-    def _cancel(self) -> None:
-        if self.scope is None:
-            self.cancel_task()
-        elif self._task is not None:
-            self.scope.interrupt(self)
-
-    def cancel_task(self) -> None:
-        """Cancel the block's own task, once. Call this on its event loop."""
-        if self._task is not None and not self._is_cancelled:
-            _log.warning("work_interrupted_by_shard_stop what=%r", self._what)
-            self._is_cancelled = True
-            self._task.cancel()

@@ -6,17 +6,20 @@ import math
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import Final
+from typing import Final, NoReturn
 
-from shard_coordinator._support.contexts import job_attempt
+from shard_coordinator._support.contexts import current_run
 from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.in_use import in_use_manager
 from shard_coordinator._support.thread_gate import thread_gate
-from shard_coordinator.errors import LeaseLost, Misdirected
-from shard_coordinator.ownership.activity import STATE_USE, Activity, Block, ShardTaskScope
+from shard_coordinator.errors import LeaseLost
+from shard_coordinator.ownership.activity import Activity, ShardTaskScope
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.participants import Participants
+from shard_coordinator.ownership.requests import Request
+from shard_coordinator.ownership.work import STATE_USE, Work, open_work, refusal
 
 # The largest load that the API accepts.
 LOAD_MAX: Final = 1e12
@@ -270,45 +273,66 @@ class Shard:
 
         Raises `Misdirected` if the shard is stopping or about to be retired. An async
         `Executor.task` gets its cancellation in place of either error. A task that stops itself can
-        begin blocks until it returns, or its time or lease is over. A declared long poll can begin
-        one more, because it may have taken an item.
+        begin blocks until it returns, or its time or lease is over. So can a request, job or block
+        for which the stop waits, until four of its blocks have ended, or they have taken a second.
+        A declared long poll can begin one more, because it may have taken an item.
+
+        If a step inside a request's outermost block is refused after an earlier one has succeeded,
+        that block raises `OutcomeUnknown`, so that the request is not repeated.
         """
-        activity = self.activity
-        activity.has_had_block = True
-        block = Block(activity, what)
+        activity, around = self.activity, open_work()
+        activity.blocks.has_any = True
+        block = Block(activity, what, around)
         scope = block.scope
-        if scope is None:
-            # A loop of blocks would otherwise never leave a moment without work.
-            if (activity.is_wanted or activity.is_paused) and block.worker == activity.last_worker:
-                activity.close_if_no_work()
-        elif what == STATE_USE and scope.is_cleaning_up():
-            # A task's `finally` may still change its stored state, which is saved after it.
-            block.is_held = self.may_save()
-        with block:
-            # A pause does not apply, because a request that was admitted may begin a block.
-            is_open = not activity.is_stopping if scope is None else scope.admits(block)
-            if not is_open and what == STATE_USE and (attempt := job_attempt.get()) is not None:
-                is_open = activity.is_open(attempt())  # the stop waits for this run anyway
-            if block.is_in_thread and is_open and scope is not None:
-                thread_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
-            is_admitted = (is_open and self._is_owned()) or block.is_held
-            if is_admitted or (self.may_save() and block.admit_late()):
+        # A loop of blocks would otherwise never leave a moment without work.
+        is_in_move = scope is None and (activity.is_wanted or activity.is_paused)
+        if is_in_move and block.worker == activity.blocks.last_worker:
+            activity.close_if_no_work()
+        # A task's `finally` may still change its stored state, which is saved after it.
+        is_last_change = (
+            what == STATE_USE and scope is not None and scope.is_cleaning_up() and self.may_save()
+        )
+        if is_last_change:  # but a request that the scope has claimed remains work
+            block.is_held = block.may_last or block.is_in_thread
+        is_request = current_run.get() is None and not (around and any(w.is_entry for w in around))
+        with Request(self, block, around) if is_request else Work(activity, block, around):
+            if self._admits(block) or is_last_change or self._admits_late(block, around):
                 if (notify := on_job.get()) is not None:
                     notify(self, block)
                 try:
                     yield
-                finally:
-                    if scope is not None:
-                        scope.note_block_end(block, activity.age_s(block))
+                except BaseException as error:
+                    _note_end(block, activity, around, error)
+                    raise
+                _note_end(block, activity, around, None)
                 return
+        self._refuse(block)
+
+    def _admits(self, block: Block) -> bool:
+        if (scope := block.scope) is None:
+            # A pause does not apply, because a request that was admitted may begin a block.
+            return not self.activity.is_stopping and self._is_owned()
+        if not scope.admits(block):
+            return False
+        if block.is_in_thread:
+            thread_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
+        return self._is_owned()
+
+    def _admits_late(self, block: Block, around: tuple[Work, ...]) -> bool:
+        return self.may_save() and any(work.admits(block) for work in around)
+
+    def _refuse(self, block: Block) -> NoReturn:
+        activity, scope = self.activity, block.scope
         if block.is_in_thread and activity.scope is not None:
             activity.scope.note_refused_thread(block)
         if scope is not None:
+            is_between_blocks = scope.is_between_blocks(block)
+            activity.stop_record.note_refusal(block.worker(), is_between_blocks=is_between_blocks)
             scope.refuse_work()
-        refusal = Misdirected(f"shard {self.key!r} is stopping")
+        error = refusal(f"shard {self.key!r} is stopping")
         if scope is None and activity.is_refused_in_a_loop(block):
-            raise asyncio.CancelledError from refusal
-        raise refusal
+            raise asyncio.CancelledError from error
+        raise error
 
     @property
     def is_wanted_elsewhere(self) -> bool:
@@ -438,6 +462,18 @@ class Shard:
             return
         self._state.memory = math.ceil(amount)
         self._state.on_measurement()
+
+
+def _note_end(
+    block: Block, activity: Activity, around: tuple[Work, ...], error: BaseException | None
+) -> None:
+    """Tell the task's scope and the work around it that an admitted block has ended."""
+    if block.scope is not None:
+        block.scope.note_block_end(block, activity.age_s(block))
+    if around and block.what != STATE_USE:  # a store knows better whether its use was a step
+        duration_s = activity.age_s(block)
+        for work in around:
+            work.note_block_end(duration_s, error)
 
 
 def participants_of(shard: Shard) -> Participants | None:

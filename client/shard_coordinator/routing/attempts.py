@@ -10,12 +10,13 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from typing import TYPE_CHECKING, Any, Final, Protocol
+from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 
 from shard_coordinator import errors
 from shard_coordinator._support.waiters import Waiters, wait_for_any_change
 from shard_coordinator.network import proxies
-from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.requests import Request, call_handler
+from shard_coordinator.ownership.work import note_step
 from shard_coordinator.routing.table import Owner, RoutingTable
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -128,16 +129,17 @@ class Attempts:
         self, here: Callable[[Shard], Awaitable[T]] | None, there: Callable[[Owner], Awaitable[T]]
     ) -> T:
         """Make attempts until one is not rejected. `here` is None without a local executor."""
+        target = self._routes.local_shard(self.key) or await self._next()
         while True:
-            target = self._routes.local_shard(self.key) or await self._next()
-            if isinstance(target, Owner):
-                try:
-                    return await there(target)
-                except errors.Misdirected as error:
-                    self.reject(target, error)
-            elif here is not None:
-                with Block(target.activity, "a request"):
-                    return await here(target)
+            try:
+                if isinstance(target, Owner):
+                    return _as_step(await there(target))
+                if here is not None:
+                    return await call_handler(target, here)
+            except errors.Misdirected as error:
+                self.reject(self._as_owner(target), error)
+            arrived = self._routes.local_shard(self.key) if isinstance(target, Owner) else None
+            target = arrived or await self._next()
 
     def run_in_thread[T](
         self,
@@ -149,18 +151,26 @@ class Attempts:
         target: Shard | Owner | None = self._routes.local_shard(self.key)
         if target is None:
             owner = self._routes.router.owner(self.key)
-            target = None if owner is None or self._routes.is_local(owner) else owner
+            if owner is None or self._routes.is_local(owner):
+                target = on_loop(self._next())
+            else:
+                target = owner
         while True:
-            if isinstance(target, Owner):
-                try:
-                    return there(target)
-                except errors.Misdirected as error:
-                    self.reject(target, error)
-            elif target is not None and here is not None:
-                with Block(target.activity, "a request"):
-                    if takes_requests(target):
+            try:
+                if isinstance(target, Owner):
+                    return _as_step(there(target))
+                if here is not None:
+                    with Request(target) as request:
+                        request.require_admitted()
                         return here(target)
+            except errors.Misdirected as error:
+                self.reject(self._as_owner(target), error)
             target = on_loop(self._next())
+
+    def _as_owner(self, target: Shard | Owner) -> Owner:
+        if isinstance(target, Owner):
+            return target
+        return cast("LocalExecutor", self._routes.local).as_owner(target)
 
     def reject(self, owner: Owner, error: errors.Misdirected) -> None:
         """Record that the owner did not take the request."""
@@ -225,7 +235,8 @@ class Attempts:
         if was_rejected:
             if routes.clock() >= self._deadline:
                 raise self.rejection_error()
-            if routes.local_shard(self.key) is None:
+            is_local_again = routes.is_local(self._rejected_by[-1]) and self.needs_backoff
+            if is_local_again or routes.local_shard(self.key) is None:
                 await wait_to_retry(routes, [self])
         while (shard := routes.local_shard(self.key)) is None:
             owner = routes.router.owner(self.key) or await self._look_up()
@@ -302,6 +313,7 @@ def has_new_target(owner: Owner | None, rejected_epoch: int) -> bool:
     return owner is not None and (owner.epoch > rejected_epoch or owner.moving_to is not None)
 
 
-def takes_requests(shard: Shard) -> bool:
-    """Whether a request whose block has begun may run. Its shard stops in another thread."""
-    return shard.may_act() and not shard.activity.is_closed
+def _as_step[T](result: T) -> T:
+    """Keep a request that has sent another one from being repeated."""
+    note_step()
+    return result

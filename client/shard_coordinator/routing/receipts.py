@@ -19,8 +19,8 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import Key, as_list, key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.waiters import Waiters, wait_for_change
-from shard_coordinator.ownership.activity import Block, batch_handler
-from shard_coordinator.routing.attempts import RETRY_MAX_S, RETRY_S, takes_requests
+from shard_coordinator.ownership.requests import Request
+from shard_coordinator.routing.attempts import RETRY_MAX_S, RETRY_S
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
     from shard_coordinator.ownership.shard import Shard
@@ -85,11 +85,10 @@ class Receiver:
         async def receive_key(key: str, items: V) -> None:
             if (shard := await self._arrival(key, deadline)) is None:
                 return
-            block = Block(shard.activity, "a request")
             try:
-                with block, batch_handler.set(block):
+                with Request(shard, is_whole=True):
                     await handle(shard, items)
-            except (Exception, asyncio.CancelledError) as error:
+            except (Exception, SystemExit, asyncio.CancelledError) as error:
                 if is_cancelling():
                     raise
                 receipt.extend(self._failure(key, error))
@@ -130,11 +129,9 @@ class Receiver:
     def _handle_in_thread[V](
         self, shard: Shard, items: V, handle: Callable[[Shard, V], object]
     ) -> Receipt:
-        block = Block(shard.activity, "a request")
         try:
-            with block, batch_handler.set(block):
-                if not takes_requests(shard):
-                    return []
+            with Request(shard, is_whole=True) as request:
+                request.require_admitted()
                 _check_has_run(handle(shard, items))
         except Exception as error:  # noqa: BLE001 - user code
             return self._failure(shard.key, error)

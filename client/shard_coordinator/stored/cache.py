@@ -9,8 +9,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator.errors import FencedOut, Misdirected, Unavailable
+from shard_coordinator.errors import FencedOut, Unavailable
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError, start_task
 from shard_coordinator.stored.charges import Charges
 from shard_coordinator.stored.deadlines import TIMED_OUT, Waiter
@@ -162,7 +163,7 @@ class Cache:
         """Return the record of a shard that admits new uses."""
         run = self.shards.get(shard)
         if run is None or run.is_closing:
-            raise Misdirected(f"shard {shard.key!r} is stopping, or was not opened")
+            raise refusal(f"shard {shard.key!r} is stopping, or was not opened")
         if shard.epoch < run.fenced_below:
             text = f"shard {shard.key!r} has a newer owner"
             raise FencedOut(text, epoch=shard.epoch, highest=run.fenced_below)

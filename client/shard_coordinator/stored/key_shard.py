@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.in_use import in_use_manager
-from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.shard import Shard, on_job
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored.entries import DELETION, Entry, Phase
 
 
@@ -67,7 +67,7 @@ class KeyShard(Shard):
             saved = before or entry.saved
             if entry.phase is Phase.ENDED and saved != DELETION and self._snapshot(saved) != saved:
                 text = f"this block's change to key {entry.key!r} is not saved: {entry.error}"
-                raise Misdirected(text) from entry.error
+                raise refusal(text) from entry.error
 
     def _snapshot(self, previous: bytes | None = None) -> bytes | None:
         try:

@@ -24,7 +24,8 @@ from typing import Final
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import error_text
-from shard_coordinator.errors import FencedOut, LeaseLost, Misdirected, Refused
+from shard_coordinator.errors import FencedOut, LeaseLost, Refused
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored.backends import Backend, Limits, UnsavableError
 from shard_coordinator.stored.deadlines import TIMED_OUT, Deadlines, Waiter
 from shard_coordinator.stored.entries import DELETION, Entry, OpenShard, Phase
@@ -467,14 +468,14 @@ class Saver:
         self._abandoned.discard(entry)
         return True
 
-    def _cancel_deletion(self, entry: Entry, refusal: Refused) -> None:
+    def _cancel_deletion(self, entry: Entry, error: Refused) -> None:
         """Serve the key again, and save the changes that it had before."""
         shard = entry.run.shard
-        _log.error("delete_refused shard=%r key=%r error=%s", shard.key, entry.key, refusal)
+        _log.error("delete_refused shard=%r key=%r error=%s", shard.key, entry.key, error)
         if all(waiter.done() for waiter in self._await_deletion.get(entry, ())):
             # The caller has timed out, and was told that the deletion is retried.
-            shard.report_failure(f"key {entry.key!r} was not deleted: {error_text(refusal)}")
-        _resolve(self._await_deletion, entry, refusal)
+            shard.report_failure(f"key {entry.key!r} was not deleted: {error_text(error)}")
+        _resolve(self._await_deletion, entry, error)
         entry.cancel_delete()
         if entry.pending is not None:
             self.queue.add(entry)
@@ -582,7 +583,7 @@ def unsaved_reason(entry: Entry) -> Exception:
 
 def deleted_error(entry: Entry) -> Exception:
     """Return the error for a use of a key that has been deleted."""
-    return Misdirected(f"key {entry.key!r} was deleted")
+    return refusal(f"key {entry.key!r} was deleted")
 
 
 def _unsaved_text(entry: Entry) -> str:

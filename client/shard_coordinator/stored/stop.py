@@ -5,7 +5,8 @@ from typing import Final
 
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code.callbacks import error_text
-from shard_coordinator.errors import Misdirected, OutcomeUnknown
+from shard_coordinator.errors import OutcomeUnknown
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored.backends import Limits, UnsavableError
 from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.entries import Entry, OpenShard
@@ -31,7 +32,7 @@ class Stop:
         self._timeout_s: Final = limits.timeout_s
         self._loop: Final = asyncio.get_running_loop()
         self._began_at: Final = self._loop.time()
-        self._stopped: Final = Misdirected(f"shard {run.shard.key!r} has stopped")
+        self._stopped: Final = refusal(f"shard {run.shard.key!r} has stopped")
 
     async def run(self) -> None:
         """Save the keys, and end them. Raises `OutcomeUnknown` if some were not saved."""

@@ -10,8 +10,8 @@ from typing import Any, Final, TypedDict, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.work import STATE_USE, note_step, refusal
 from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved
@@ -210,7 +210,7 @@ class Stored[T]:
 
     def _open_cache(self, shard: Shard) -> Cache:
         if (cache := self._caches.get(asyncio.get_running_loop())) is None:
-            raise Misdirected(f"shard {shard.key!r} has stopped, or was not opened")
+            raise refusal(f"shard {shard.key!r} has stopped, or was not opened")
         return cache
 
     @contextlib.asynccontextmanager
@@ -222,9 +222,10 @@ class Stored[T]:
         The key defaults to the shard's own name. With `shard_count` that is a number, so do not
         combine the default with numeric keys.
 
-        A move waits for the block, as for `shard.in_use()`. But in a shard's task, or a background
-        task of its generator, the block counts as work for only 2 s, so that a poller can keep it
-        open. A move can then cancel it, so wrap longer work in `shard.in_use()`.
+        A move waits for the block, as for `shard.in_use()`. But so that a poller can keep it open,
+        a task's block counts as work only until it is 20 s old, and for at most 5 s of an exit. In
+        a generator's background task, or when the lease ends, it counts until it is 2 s old. A move
+        can then cancel it, so wrap longer work in `shard.in_use()`.
 
         Raises what `load` raises, `Misdirected` if the shard is stopping, `FencedOut` if it has a
         newer owner, and `Unavailable` while saves fail. A row that cannot be decoded raises
@@ -281,10 +282,10 @@ class Stored[T]:
         if (written := cache.write_before_read(shard, key)) is None:
             return
         if isinstance(await keys.wait_before_read(written), TimeoutError):
-            refusal = not_saved(key)
-            note_pool(refusal, cache.backend)
-            explain_to_request(refusal)
-            raise refusal
+            error = not_saved(key)
+            note_pool(error, cache.backend)
+            explain_to_request(error)
+            raise error
 
     def _hold_response_for(self, value: StoredValue[T]) -> None:
         if not self._limits.respond_before_save and (keys := request_keys.get()) is not None:
@@ -315,7 +316,8 @@ class Stored[T]:
         `Misdirected` if the state is not loaded, as after a move.
         """
         if (stored := self._held.get(shard)) is None:
-            raise Misdirected(f"this store is not the loaded `state` of {shard!r}")
+            raise refusal(f"this store is not the loaded `state` of {shard!r}")
+        note_step()
         return stored
 
     @contextlib.asynccontextmanager

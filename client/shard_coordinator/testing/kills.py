@@ -17,7 +17,7 @@ from typing import Any, Final
 from shard_coordinator._support.contexts import current_executor
 from shard_coordinator._support.user_code.callbacks import THREAD_NAME
 from shard_coordinator.executor.executor import Executor
-from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.reports import StoreReports

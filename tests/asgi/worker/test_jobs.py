@@ -159,7 +159,7 @@ async def test_a_default_exit_gives_a_jobs_thread_no_overtime(workers):
     await until(lambda: job.events)
     shard, stops = workers["a"].executor.owned("x"), workers["a"].executor._components.runner.stops
     exiting = asyncio.create_task(workers.stop("a"))
-    await until(lambda: shard.activity.waits_for_job, within_s=40)
+    await until(lambda: shard.activity.thread_wait.is_for_job, within_s=40)
     is_working = stops.is_working(shard.activity.clock())
     job.may_end.set()
     await exiting

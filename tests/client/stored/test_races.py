@@ -63,7 +63,7 @@ async def test_a_stop_cancels_a_use_that_outlasts_it_and_saves_its_cleanup(
         keys.clock.now, began_at = keys.shard.lease_left_s - lease_left_s, loop.time()
     assert loop.time() - began_at == pytest.approx(waited_s, abs=0.2)
     assert store.values == {"k": {"count": 7}}
-    with pytest.raises(Misdirected):
+    with pytest.raises(OutcomeUnknown):  # a repetition would make the change twice
         await holding
 
 
@@ -93,7 +93,7 @@ async def test_a_stop_saves_a_key_that_is_being_compared(store):
         await asyncio.sleep(1)
         keys.clock.now = 9.5
     assert store.values == {"k": {"count": 1}}
-    with pytest.raises(Misdirected):
+    with pytest.raises(OutcomeUnknown):  # a repetition would make the change twice
         await reloading
 
 

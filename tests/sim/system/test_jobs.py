@@ -9,7 +9,7 @@ import pytest
 
 from coordinator.core.model.events import EventKind
 from shard_coordinator.executor.shards.reconciler import Reconciler
-from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.blocks import Block
 from tests.sim.system import lines
 from tests.sim.system.scripted import logged_event_kinds, run_without_violation, scripted_scenario
 

@@ -27,12 +27,12 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.asgi.admission.slot_order import Account, SlotOrder
 from shard_coordinator.asgi.admission.slot_use import SlotUse
 from shard_coordinator.asgi.admission.turn_queue import TurnQueue, refuse
-from shard_coordinator.asgi.admission.turns import admits_requests
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.base.slot_requests import Outcome, SlotRequest
 from shard_coordinator.ownership.activity import Use
+from shard_coordinator.ownership.requests import takes_requests
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -76,7 +76,7 @@ class _Queue(Use, Account):
     @property
     def may_begin(self) -> bool:
         """Whether its requests may begin now."""
-        if self.shard is None or admits_requests(self.shard):
+        if self.shard is None or takes_requests(self.shard):
             return True
         return self.shard.may_act() and self.is_work and self.shard.activity.is_open(self)
 

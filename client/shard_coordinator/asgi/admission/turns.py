@@ -27,6 +27,7 @@ from collections.abc import Callable, Iterator
 from typing import Final
 
 from shard_coordinator._support.loop_time import on_step
+from shard_coordinator.ownership.requests import takes_requests
 from shard_coordinator.ownership.shard import Shard
 
 _SLICE_S: Final = 0.02
@@ -274,7 +275,7 @@ class Turns:
         last: list[Waiter] = []
         backlogged, self._backlogged = self._backlogged, set()
         for shard, queue in self._queues.items():
-            if shard is not None and not admits_requests(shard):
+            if shard is not None and not takes_requests(shard):
                 _dismiss_followers(queue)
             account = self._account(shard)
             account.is_owed_turn = True
@@ -284,11 +285,6 @@ class Turns:
                 self._backlogged.add(shard)
         for waiters in (first, last):
             self._round.extend(sorted(waiters, key=lambda waiter: waiter.number))
-
-
-def admits_requests(shard: Shard) -> bool:
-    """Whether a request may begin, because the shard is owned, and neither paused nor stopping."""
-    return shard.may_act() and not shard.activity.is_closed
 
 
 def _dismiss_followers(queue: OrderedDict[Waiter, None]) -> None:

@@ -6,10 +6,10 @@ from collections.abc import Callable
 from typing import Final
 
 from shard_coordinator.executor.deadlines import MESSAGE_S
-from shard_coordinator.ownership.activity import Activity, Block, RequestBlocks
+from shard_coordinator.ownership.activity import Activity, Use
 
 
-class PollBlocks(RequestBlocks):
+class PollBlocks:
     """The `in_use` blocks of a poll, of which one may begin after its shard has begun to stop.
 
     A poll is not work, so a stop can begin just before it takes an item. Refusing the block in
@@ -20,19 +20,17 @@ class PollBlocks(RequestBlocks):
     """
 
     def __init__(self, activity: Activity, is_running: Callable[[], bool]) -> None:
-        super().__init__()
         self._activity: Final = activity
-        self._is_running: Final = weakref.WeakMethod(is_running)  # tasks can outlive the poll
+        self._is_running: Final = weakref.WeakMethod(is_running)  # or they would form a cycle
         self._loop: Final = asyncio.get_running_loop()
-        self.late: Block | None = None
+        self.late: Use | None = None
 
-    def admit_late(self, block: Block) -> bool:
+    def admit_late(self, block: Use) -> bool:
         """Decide whether a block begins although its shard is stopping. Called in its thread."""
-        is_on_own_shard = self._activity.is_open(block)
         is_running = self._is_running()
-        if not (is_on_own_shard and is_running and is_running()):
+        if not (is_running and is_running()):
             return False
         if self.late is None:
             self.late = block
             self._loop.call_soon_threadsafe(self._loop.call_later, MESSAGE_S, block.interrupt)
-        return self.late in self.open
+        return self._activity.is_open(self.late)

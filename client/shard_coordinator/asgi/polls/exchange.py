@@ -22,7 +22,7 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls.blocks import PollBlocks
 from shard_coordinator.asgi.polls.quiet import Stage, end_when_quiet, let_handlers_run
 from shard_coordinator.executor.deadlines import CLEANUP_S
-from shard_coordinator.ownership.activity import Activity, request_blocks
+from shard_coordinator.ownership.activity import Activity, Use
 
 _QUIET_WAIT_S: Final = 2.0  # a shard that goes on serving may never be quiet
 _DISCONNECT_S: Final = 0.25  # for the application to act on a disconnect
@@ -48,7 +48,7 @@ class PollExchange(Exchange):
         self._activity: Final = activity
         self._receivers: Final[set[asyncio.Timeout]] = set()
         self.blocks = PollBlocks(activity, self._is_running)
-        request_blocks.set(self.blocks)
+        self.inner_work = set()
         record = record_of(scope)
         self._channel: Final = record.poll_channel
         record.poll_channel = None
@@ -73,7 +73,11 @@ class PollExchange(Exchange):
         """Whether it can be ended."""
         if not self._is_running() or self.is_work:
             return Stage.SETTLED
-        return Stage.HANDING_OUT if self.blocks.open or self._is_delivering else Stage.WAITING
+        return Stage.HANDING_OUT if self.inner_work or self._is_delivering else Stage.WAITING
+
+    def admits_late(self, block: Use, *, is_looping: bool) -> bool:  # noqa: ARG002
+        """A poll has its own limits."""
+        return self.blocks.admit_late(block)
 
     def _is_running(self) -> bool:
         return self._activity.is_open(self) and not self.is_ending

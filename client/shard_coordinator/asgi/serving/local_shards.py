@@ -4,7 +4,6 @@ import asyncio
 import contextlib
 import logging
 import math
-import weakref
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from functools import partial
 from typing import Any, Final
@@ -12,7 +11,7 @@ from typing import Any, Final
 from shard_coordinator._support.contexts import current_run
 from shard_coordinator.asgi.admission.slots import Slots
 from shard_coordinator.asgi.admission.turn_queue import TurnQueue, refuse
-from shard_coordinator.asgi.admission.turns import Charge, Turns, admits_requests
+from shard_coordinator.asgi.admission.turns import Charge, Turns
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import App, Client, Receive, Scope, Send, with_header
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
@@ -34,8 +33,8 @@ from shard_coordinator.errors import Misdirected
 from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.scope import Scope as RunScope
 from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
-from shard_coordinator.ownership.activity import running_request
 from shard_coordinator.ownership.load import LoadRecorder
+from shard_coordinator.ownership.requests import Request, takes_requests
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.transactions.blocks import open_blocks
 from shard_coordinator.wire.hashing import is_left_over
@@ -167,20 +166,20 @@ class LocalShards:
         """Wait until a request for a running shard can be served. If False, route it again."""
         if (check := self.file_check) is not None and not check.allows_keys:
             is_allowed = await check.decision()
-            if not (is_allowed and admits_requests(shard)):
+            if not (is_allowed and takes_requests(shard)):
                 return False
         if self.stored is not None and (written := self.stored.write_before(shard, scope)):
             if await wait_with_client(scope, client, written) is CLIENT_LEFT:
                 record_of(scope).is_refused = True
                 return True
-            if not admits_requests(shard):
+            if not takes_requests(shard):
                 return False
         if self.slots is not None and (request := record_of(scope).slot_request) is not None:
             await self.slots.acquire(shard, scope)
             return request.outcome is not Outcome.MOVED
         if not self.turns.try_request(shard):
             has_turn = await self.turn_queue.wait(shard, scope, client, follows_key=True)
-            if not (has_turn and admits_requests(shard)):
+            if not (has_turn and takes_requests(shard)):
                 return record_of(scope).is_refused
         if shard.activity.holds_messages and scope["type"] == "websocket":
             # It would be closed without a response, and lose what its client had sent.
@@ -232,24 +231,20 @@ class LocalShards:
             receive = exchange.receive
         else:
             exchange = Exchange(scope, send, busy)
-        shard.activity.begin(exchange)
-        # A poll has its own limits for blocks that begin during a stop.
-        token = running_request.set(None if is_long_poll(scope) else weakref.ref(exchange))
         try:
-            if isinstance(state, StoredKeys):
-                await measure(state.serve(app, scope, receive, exchange.send))
-            elif isinstance(state, RejectedShard):
-                run_app = partial(self._run_app, shard, app, scope, receive, exchange.send)
-                await measure(state.serve(app, scope, exchange.send, run_app))
-            else:
-                await measure(self._run_app(shard, app, scope, receive, exchange.send))
+            with Request(shard, exchange):
+                if isinstance(state, StoredKeys):
+                    await measure(state.serve(app, scope, receive, exchange.send))
+                elif isinstance(state, RejectedShard):
+                    run_app = partial(self._run_app, shard, app, scope, receive, exchange.send)
+                    await measure(state.serve(app, scope, exchange.send, run_app))
+                else:
+                    await measure(self._run_app(shard, app, scope, receive, exchange.send))
         except (Exception, asyncio.CancelledError) as error:
             if not _absorb(error, exchange, shard, scope):
                 raise
         finally:
-            running_request.reset(token)
             charge.end()
-            shard.activity.end(exchange)
             if shard.activity.has_only_refused is not False:
                 shard.activity.has_only_refused = exchange.is_refused
                 self.unknown.record_response(shard, exchange)

@@ -20,6 +20,7 @@ from shard_coordinator.asgi.sockets.exchange import SocketExchange
 from shard_coordinator.asgi.sockets.message_hold import MessageHold
 from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
 from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.ownership.work import Work, open_work
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
@@ -65,14 +66,12 @@ class OpenRequests:
 
     async def run(self, exchange: Exchange, handler: Callable[[Send], Awaitable[None]]) -> None:
         """Await `handler` until it returns or an exit ends it."""
-        self.activity.begin(exchange)
         try:
-            await handler(exchange.send)
+            with Work(self.activity, exchange, open_work()):
+                await handler(exchange.send)
         except (Exception, asyncio.CancelledError) as error:
             if not exchange.absorbs(error):
                 raise
-        finally:
-            self.activity.end(exchange)
         if exchange.is_ending and not exchange.is_complete:
             await exchange.finish(self._outer_app, self._counts)
 

@@ -103,7 +103,7 @@ class UnknownKeys:
     def _unused(self, shards: list[Shard], idle_s: float) -> list[Shard]:
         unused: list[Shard] = []
         for shard in filter(self._scopes.__contains__, shards):
-            may_work = shard.activity.has_had_block or self._scopes[shard].has_background_tasks
+            may_work = shard.activity.blocks.has_any or self._scopes[shard].has_background_tasks
             if may_work or shard.activity.is_kept():
                 self.forget(shard)
             elif shard.activity.idle_s >= idle_s and not shard.activity.is_closed:

@@ -158,7 +158,7 @@ class HealthMonitor:
         failed_jobs, succeeded_jobs, next_runs_s = jobs.results()
         if not self._scheduler.jobs and any(one.needs_job for one in failures.values()):
             failed_jobs.add(_BLOCKS)
-        if any(shard.activity.block_done_at > -math.inf for shard in started):
+        if any(shard.activity.blocks.done_at > -math.inf for shard in started):
             succeeded_jobs.add(_BLOCKS)
         return Facts(
             obstacle=self._obstacle(),

@@ -59,13 +59,13 @@ class JobCalls:
 
     async def wait(self, shard: Shard, *, with_state: bool = False) -> None:
         """Wait until no job runs for the shard, or none that takes its state."""
-        shard.activity.waits_for_job = True
+        shard.activity.thread_wait.is_for_job = True
         if not with_state and self._has_job(shard, with_state=False):  # the state has been saved
-            shard.activity.note_only_threads()
+            shard.activity.thread_wait.begin()
         try:
             await shard.activity.wait_until(lambda: not self._has_job(shard, with_state=with_state))
         finally:
-            shard.activity.waits_for_job = False
+            shard.activity.thread_wait.is_for_job = False
 
     def _has_job(self, shard: Shard, *, with_state: bool) -> bool:
         jobs = [use.job for use in shard.activity.requests() if isinstance(use, Attempt)]

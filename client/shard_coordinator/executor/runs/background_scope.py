@@ -20,7 +20,7 @@ from shard_coordinator.errors import LeaseLost, Misdirected
 from shard_coordinator.executor.runs.members import Member
 from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
-from shard_coordinator.ownership.activity import ClosedByStop
+from shard_coordinator.ownership.activity import ClosedByStop, Use
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
@@ -49,11 +49,23 @@ class BackgroundScope(Scope[Member]):
             member.is_background = next(member.ancestors(), None) is None
 
     async def wait_for_work(self) -> None:
-        """Let the running requests end before a restart saves their changes."""
-        shard, activity = self._shard, self._shard.activity
+        """Let the running work end before a restart saves its changes.
+
+        The shard's task is stopped only afterwards, so its further blocks do not count.
+        """
+        activity, earlier = self.activity, self.activity.work()
+
+        def is_awaited(use: object) -> bool:
+            return use in earlier or not isinstance(use, Use) or use.scope is None
+
+        def is_over() -> bool:
+            return not (any(map(is_awaited, activity.work())) and self._shard.may_act())
+
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(_WORK_WAIT_S):
-                await activity.wait_until(lambda: not (activity.work() and shard.may_act()))
+                while not is_over():  # a task's `Stored.use` stops being work without an event
+                    uses = activity.work()
+                    await activity.wait_for_change(uses, activity.work_changes_in_s())
 
     def _note_error(self, member: Member, error: BaseException) -> bool:
         if not member.is_background or not self._is_from_stop(error):

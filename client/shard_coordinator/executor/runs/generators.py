@@ -17,6 +17,7 @@ from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.ownership.activity import VALUE_LOST
+from shard_coordinator.ownership.blocks import hold_blocks_of_current_task
 from shard_coordinator.ownership.shard import Shard
 
 ShardGenerator = Callable[[Shard], AsyncIterator[None] | Iterator[None]]
@@ -86,7 +87,7 @@ class GeneratorRun(Run):
             await paced(anext(self._generator))
         except StopAsyncIteration:
             return
-        self._shard.activity.hold_blocks_of_current_task()
+        hold_blocks_of_current_task(self._shard.activity)
         self.scope.note_started()
         self._workers = held_tasks(self._generator)
         for worker in self._workers:
@@ -102,6 +103,8 @@ class GeneratorRun(Run):
             if error.args != (VALUE_LOST,):
                 # A task group in the generator cancels this task when a child fails. Pass the
                 # cancellation in so that the group raises the child's error.
+                with contextlib.suppress(asyncio.CancelledError):  # `athrow` passes it on
+                    await self.scope.wait_for_work()
                 self.scope.begin_clean_up()
                 with contextlib.suppress(StopAsyncIteration):
                     await self._generator.athrow(error)

@@ -65,6 +65,11 @@ class Member:
         return self.is_cancelled
 
     @property
+    def may_be_saving(self) -> bool:
+        """Whether it has had its notice of the stop, or helps a task that has."""
+        return self.is_ending or self.helps_clean_up
+
+    @property
     def is_handling_cancellation(self) -> bool:
         """Whether a `CancelledError` that was raised in it still exists."""
         return any(error() is not None for error in self._errors)

@@ -33,6 +33,7 @@ from shard_coordinator.executor.runs.pool_calls import PoolCall, watch_waits
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
 from shard_coordinator.ownership.activity import current_task
 from shard_coordinator.ownership.shard import Shard, lease_ends_at, why_lease_ends
+from shard_coordinator.ownership.work import running_work
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 
@@ -63,6 +64,7 @@ class Scope[M: Member]:
         self.error: Exception | None = None
         """An error of the clean-up that the user's function has not seen."""
         self._shard: Final = shard
+        self.activity = shard.activity
         self._clock: Final = shard.activity.clock
         self._survivors: Final = survivors
         self._members: Final[dict[asyncio.Task[Any] | None, M]] = {}
@@ -83,6 +85,7 @@ class Scope[M: Member]:
         install_hooks()
         outer = current_run.get()
         current_run.set(self)
+        running_work.set(())  # whichever code has caused the run
         try:
             yield
         finally:
@@ -124,6 +127,12 @@ class Scope[M: Member]:
     def has_background_tasks(self) -> bool:
         """Whether a task or a pool's call that the run has started is still running."""
         return bool(self._members or self._thread_calls)
+
+    @property
+    def has_survivors(self) -> bool:
+        """Like `has_background_tasks`, but without the tasks that `owns_tasks=False` shares."""
+        has_tasks = self._survivors is not None and any(not t.done() for t in self._members if t)
+        return has_tasks or any(not call.done() for call in self._thread_calls.copy())
 
     def has_task(self, task: asyncio.Task[Any]) -> bool:
         """Whether the task belongs to the run. Thread-safe."""
@@ -301,10 +310,17 @@ class Scope[M: Member]:
         """Whether the run was asked to end, or has ended."""
         return bool(self.ending)
 
+    @property
+    def is_in_clean_up(self) -> bool:
+        """Whether its stop has begun to cancel its tasks, or to run its stop code."""
+        return self.ending >= Ending.CLEANING_UP
+
     def _note_error(self, member: M, error: BaseException) -> bool:
         """Record the error that ends a task. Return whether to hold that end back for now."""
         if isinstance(error, TimeoutError):
             self._timed_out_at = self._clock()
+        if self.ending and member.is_cancelled and isinstance(error, Exception):
+            self.activity.stop_record.note_doubt(f"{name_of(member.task)} raised {error!r}")
         if not isinstance(error, Exception):
             if self.is_ending:
                 self.release_variables(error)
@@ -328,6 +344,14 @@ class Scope[M: Member]:
         if self._members:
             self._alarm.wake()
 
+    def _cancel(self, member: M) -> None:
+        """Cancel a task. It passes that on to those that it awaits, and the main task to all."""
+        others = self._members.values() if member is self._main else ()
+        children = (one for one in others if one.role is Role.OWNED)
+        if any(one.may_be_saving for one in (member, *children)):
+            self.activity.stop_record.note_doubt("a task was cancelled in its clean-up")
+        member.cancel()
+
     async def run_and_close(self, call: Callable[[], Awaitable[object]]) -> None:
         """Run the last of the user's code, and end what it leaves behind. Raises their errors."""
         with self.entered():
@@ -348,13 +372,12 @@ class Scope[M: Member]:
                 await self._wait_for_members()
         except asyncio.CancelledError:
             for member in self._awaited():
-                member.cancel()
+                self._cancel(member)
             raise
         finally:
-            self.ending, self._shard.activity.has_only_threads = Ending.COMPLETE, False
+            self.ending = Ending.COMPLETE
+            self.activity.thread_wait.end()
             self._alarm.set(NEVER)
-        if any(map(self._is_awaited, self._thread_calls.copy().values())):
-            self._shard.activity.is_stop_unclean = True  # it runs beside the next owner
         if self._survivors is not None:
             for survivor in list(self._members) or self._open_generators():
                 self._survivors.add(self._shard, survivor, name_of(survivor))
@@ -409,7 +432,7 @@ class Scope[M: Member]:
             if now >= threads_until:
                 self._all_ended.set()
             elif not (self._owns_all_children and self._open_generators()):  # they may yet save
-                self._shard.activity.note_only_threads()
+                self.activity.thread_wait.begin()
         cut_at = self._deadlines(cancelled_at=self._cancelled_at).cut_at
         if awaited and now >= cut_at:
             key, why = self._shard.key, why_lease_ends(self._shard)
@@ -418,7 +441,7 @@ class Scope[M: Member]:
             self._cancelled_at = now
             cut_at = self._deadlines(cancelled_at=now).cut_at
             for member in awaited:
-                member.cancel()
+                self._cancel(member)
         lost = [member for member in awaited if member.has_lost_cancellation]
         return [cut_at, threads_until, *(self._repeat_cancellation(one, now) for one in lost)]
 
@@ -437,5 +460,5 @@ class Scope[M: Member]:
                     self._shard.key,
                     "it caught its cancellation and went on; save state in a `finally`",
                 )
-            member.cancel()
+            self._cancel(member)
         return repeat_at

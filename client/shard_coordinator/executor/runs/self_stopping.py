@@ -17,13 +17,14 @@ import threading
 from collections.abc import Callable
 from typing import Final
 
-from shard_coordinator._support.contexts import calling_task, job_attempt
+from shard_coordinator._support.contexts import calling_task
 from shard_coordinator.executor.deadlines import NEVER, SOON_S
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.ownership.activity import Block, ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.activity import ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.shard import Shard, why_lease_ends
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
@@ -73,8 +74,6 @@ class SelfStoppingScope(TaskScope[Member]):
 
     def of_caller(self) -> ShardTaskScope | None:
         """Also claim code without the run's context, such as a shared connection's callbacks."""
-        if job_attempt.get() is not None:
-            return None
         return super().of_caller() or (self if self.ending < Ending.RETURNED else None)
 
     def note_other_shard(self) -> None:
@@ -229,7 +228,7 @@ class SelfStoppingScope(TaskScope[Member]):
         self.end()
         if not self._is_interruption_reported:
             self.knows_of_stop = self._is_interruption_reported = True
-            self.activity.is_stop_unclean = True
+            self.activity.stop_record.note_doubt("its task was out of time")
             template = "work_interrupted_by_shard_stop what=%r shard=%r hint=%s"
             is_lease_ending = self._clock() >= self._deadlines().save_at
             hint = why_lease_ends(self._shard) if is_lease_ending else _ADVICE

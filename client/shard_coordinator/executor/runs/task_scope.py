@@ -11,7 +11,8 @@ from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER, StopLimits
 from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
-from shard_coordinator.ownership.activity import ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.activity import ShardTaskScope, Use, current_task, current_worker
+from shard_coordinator.ownership.blocks import is_in_block
 from shard_coordinator.ownership.shard import Shard
 
 
@@ -22,7 +23,6 @@ class TaskScope[M: Member](Scope[M], ShardTaskScope):
 
     def __init__(self, survivors: Survivors, shard: Shard, *, owns_tasks: bool | None) -> None:
         super().__init__(shard, None if owns_tasks is False else survivors)
-        self.activity = shard.activity
         self._owns_all_children = bool(owns_tasks)
         self._loop, self._thread = asyncio.get_running_loop(), threading.get_ident()
         self._main: M = self._member_class()
@@ -75,6 +75,8 @@ class TaskScope[M: Member](Scope[M], ShardTaskScope):
     def set_stop_seen(self, *, is_seen: bool) -> None:
         """Note whether the current task knows of the stop."""
         self.knows_of_stop |= is_seen
+        is_warned = is_seen and not is_in_block()
+        self.activity.stop_record.set_warned(current_worker(), is_warned=is_warned)
         if is_seen and self.activity.is_wanted:
             self._note_stop()
 
@@ -114,7 +116,7 @@ class TaskScope[M: Member](Scope[M], ShardTaskScope):
     def _cancel_main(self) -> None:
         self.begin_clean_up()
         self.knows_of_stop = True
-        self._main.cancel()
+        self._cancel(self._main)
 
     def _cancel_children(self, *, is_late: bool) -> None:
         """Cancel each child once. A parent goes first, because it may cancel its own children."""
@@ -126,7 +128,7 @@ class TaskScope[M: Member](Scope[M], ShardTaskScope):
                 continue
             has_parent = any(parent.task in self._members for parent in member.ancestors())
             if (is_due and not has_parent) or (is_late and not member.helps_clean_up):
-                member.cancel()
+                self._cancel(member)
                 if member.is_from_library and self._survivors is not None:
                     hint = "owns_tasks=True ends it; remove that option if other shards need it"
                     template = "library_task_cancelled namespace=%s shard=%r coroutine=%s hint=%s"

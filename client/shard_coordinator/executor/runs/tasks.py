@@ -18,8 +18,10 @@ from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.task_scope import TaskScope
+from shard_coordinator.ownership.activity import Use
 from shard_coordinator.ownership.load import LoadRecorder
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.work import TaskThread
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 
@@ -130,7 +132,7 @@ class TaskRun(Run):
             if self._shard.may_act():
                 await self._call()
             else:
-                self._shard.activity.is_stop_unclean = True  # it had no chance to recover
+                self._shard.activity.stop_record.note_doubt("its task had no chance to recover")
         except asyncio.CancelledError:
             reason = "the task was cancelled, but not by the executor"
         except Exception as error:  # noqa: BLE001 - user code
@@ -171,6 +173,7 @@ class TaskRun(Run):
         if self._recorder is not None:
             call = functools.partial(self._recorder.call, self._shard, call)
         context = shared_context()  # it may run an event loop of its own
+        context.run(TaskThread(self._shard.activity, Use(), ()).claim)
         self.scope.is_in_thread = True
         try:
             with contextlib.closing(CallbackThread()) as thread:

@@ -20,7 +20,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.network import calls
 from shard_coordinator.network.connection import Connection, decoded_answer
-from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.wire.protocol import Acks, EpochRef
@@ -153,7 +153,7 @@ class RetirementReporter:
         The delay before a task's restart can exceed the idle timeout. If the shard ended then, the
         work that has failed would stay in its stored state until some caller asks for the key.
         """
-        is_needed = shard.activity.is_kept() or shard.activity.awaits_retry
+        is_needed = shard.activity.is_kept() or shard.activity.blocks.awaits_retry
         return is_needed or not self._runner.ends.wakes.may_end(shard)
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:

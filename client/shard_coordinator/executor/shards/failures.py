@@ -78,12 +78,12 @@ class _Series:
         """Whether the current run has certainly finished a block of work."""
         if self.restarted_at is None:
             return False
-        is_further = activity.blocks_done > self.last.blocks_done
+        is_further = activity.blocks.done > self.last.blocks_done
         return is_further or _is_past_loading(activity, self.restarted_at)
 
     def needs_success(self, activity: Activity) -> bool:
         """Whether a block has failed, and none has succeeded since."""
-        if self.count == 1 and activity.blocks_done:
+        if self.count == 1 and activity.blocks.done:
             return False  # nothing suggests yet that the task's first block only loads
         return self.has_failed_block and not self.works_again(activity)
 
@@ -122,7 +122,7 @@ class FailureLog:
         now, series, activity = self.clock(), self._series.get(shard), shard.activity
         did_work, has_failed_block = (
             _is_past_loading(activity, now - ran_s),
-            activity.has_block_failed,
+            activity.blocks.has_failed,
         )
         if series is not None:
             did_work |= series.works_again(activity)
@@ -130,9 +130,9 @@ class FailureLog:
         run = _FailedRun(
             ended_at=now,
             ran_s=ran_s,
-            blocks_done=activity.blocks_done,
+            blocks_done=activity.blocks.done,
             did_work=did_work,
-            is_failure_clear=activity.has_block_failed or _was_hanging(activity, error, ran_s),
+            is_failure_clear=activity.blocks.has_failed or _was_hanging(activity, error, ran_s),
             error=redacted(error_text(error)),
             fence_epoch=fence_epoch(error),
         )
@@ -147,7 +147,7 @@ class FailureLog:
             if run.may_have_worked and ran_s >= _LOADING_S:
                 series.delay_limit_s = FIRST_DELAY_S
         series.has_failed_block = has_failed_block
-        activity.blocks_done, activity.has_block_failed = 0, False
+        activity.blocks.restart_count()
         return series.count, self._rng.uniform(series.delay_limit_s / 2, series.delay_limit_s)
 
     def _report_early(self, now: float) -> None:
@@ -211,13 +211,13 @@ def _entry(series: _Series, activity: Activity, now: float, *, with_error: bool)
 
 def _is_past_loading(activity: Activity, started_at: float) -> bool:
     """Whether a run has finished more blocks than loading explains."""
-    is_late = activity.block_done_at >= started_at + _LOADING_S
-    return activity.blocks_done > (1 if is_late else _LOADING_BLOCKS_MAX)
+    is_late = activity.blocks.done_at >= started_at + _LOADING_S
+    return activity.blocks.done > (1 if is_late else _LOADING_BLOCKS_MAX)
 
 
 def _was_hanging(activity: Activity, error: BaseException, ran_s: float) -> bool:
     """Whether the run ended in a timeout, other than that of a long stream without blocks."""
-    has_blocks = activity.block_done_at > -math.inf
+    has_blocks = activity.blocks.done_at > -math.inf
     has_timed_out = any(isinstance(cause, TimeoutError) for cause in _causes(error))
     return has_timed_out and (has_blocks or ran_s < RECOVERED_S)
 

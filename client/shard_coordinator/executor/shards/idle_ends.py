@@ -65,7 +65,7 @@ class IdleEnds:
         if (reported_at := self._reported_at.pop(shard, None)) is None:
             return
         activity = shard.activity
-        if not activity.close_if_no_work() or activity.awaits_retry:
+        if not activity.close_if_no_work() or activity.blocks.awaits_retry:
             return
         if self._clock() - reported_at < activity.timeout_idle_s:
             wake_at = {source: self._wake_at(shard, source) for source in self.wakes.sources}

@@ -19,6 +19,7 @@ from shard_coordinator._support.user_code.callbacks import catch_callback, error
 from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.run import Run
+from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
 from shard_coordinator.ownership.lease import Lease
@@ -82,6 +83,7 @@ class ShardRun:
         self._run: Run | None = None  # the last one that has started
         self._state_run: Run | None = None  # likewise
         self._has_run_failed = False  # one of those has
+        self._scopes: list[Scope[Any]] = []  # of those, and of earlier runs that have survivors
         self.is_task_finished = False  # it has called `finish`, and no request has come since
         self._is_kept_by_pin = False
         self._started_at = NEVER
@@ -165,6 +167,9 @@ class ShardRun:
             self._run = run
 
     async def _begin(self, run: Run) -> None:
+        current = [one.scope for one in self._runs]
+        self._scopes = [one for one in self._scopes if one in current or one.has_survivors]
+        self._scopes.append(run.scope)
         await run.start(lambda error: self._run_ended(run, error))
         self._started_at, self._has_run_failed = self._clock(), False
 
@@ -219,8 +224,8 @@ class ShardRun:
             text = error_text(error)
             _log.warning("task_ended_during_exit shard=%r error=%r", self.key, text, exc_info=error)
         elif error is not None:
-            if self._state_run is not None and shard.activity.has_block_failed:
-                shard.activity.awaits_retry = True
+            if self._state_run is not None and shard.activity.blocks.has_failed:
+                shard.activity.blocks.awaits_retry = True
             delay_s = self._record(run, error, ran_s=self._clock() - self._started_at)
         if not self._code.is_leaving:
             restart = self._start_again(run, delay_s)
@@ -242,8 +247,8 @@ class ShardRun:
                 delay_s = self._record(ended, error, ran_s=0.0)
             else:
                 self._failures.record_restart(self.handle)
-                if (activity := self.handle.activity).awaits_retry:
-                    activity.awaits_retry = False
+                if (activity := self.handle.activity).blocks.awaits_retry:
+                    activity.blocks.awaits_retry = False
                     activity.touch()  # the task may take a while to reach its first block
                 if self._wait is not None:
                     self._wait.follow_task()
@@ -312,6 +317,7 @@ class ShardRun:
             self._wait.withdraw()
             self._wait = None
         self.handle.activity.set_wanted(is_wanted=False)
+        self.handle.activity.stop_record.forget_warnings()
         self.handle.activity.reopen()
 
     def begin_stop(self) -> None:
@@ -355,10 +361,13 @@ class ShardRun:
         elif self._code.on_stop is not None:  # the shard was only prepared
             await run_callback(self._code.on_stop, self.handle)
 
-    def has_ended_cleanly(self) -> bool:
-        """Whether the stop that has just returned leaves the next owner nothing to recover."""
-        has_failed = self._has_run_failed or self.handle.activity.is_stop_unclean
-        return not has_failed and self.handle.may_save()
+    def why_unclean(self) -> str:
+        """Say why the stop that has just returned may leave the next owner something to recover."""
+        return self.handle.activity.stop_record.why_unclean(
+            has_failed=self._has_run_failed,
+            has_survivors=any(scope.has_survivors for scope in self._scopes),
+            has_lease=self.handle.may_save(),
+        )
 
     def abandon(self) -> list[asyncio.Task[None]]:
         """End without a stop, because the executor has ended. Return the tasks that are ending."""

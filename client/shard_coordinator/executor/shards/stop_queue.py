@@ -65,7 +65,8 @@ class StopQueue:
     def is_working(self, now: float) -> bool:
         """Whether a stop is queued, or is in progress and neither has hung nor waits for a job."""
         return bool(self._waiting) or not all(
-            self._has_hung(shard, now) or shard.activity.waits_for_job for shard in self._began_at
+            self._has_hung(shard, now) or shard.activity.thread_wait.is_for_job
+            for shard in self._began_at
         )
 
     def _has_hung(self, shard: Shard, now: float) -> bool:
@@ -141,7 +142,7 @@ class StopQueue:
         active = [
             shard
             for shard, at in self._began_at.items()
-            if now - at < hung_after_s and not shard.activity.has_only_threads
+            if now - at < hung_after_s and not shard.activity.thread_wait.is_all_that_is_left
         ]
         for needed in filter(None, map(thread_of, self._began_at)):
             needed.mark_if_hung(hung_after_s)

@@ -50,7 +50,8 @@ from shard_coordinator.executor.deadlines import (
 )
 from shard_coordinator.executor.runs.task_scope import TaskScope
 from shard_coordinator.executor.shards.holds import NO_HOLD, HeldUse, Hold
-from shard_coordinator.ownership.activity import Activity, Block, Use
+from shard_coordinator.ownership.activity import Activity, Use
+from shard_coordinator.ownership.blocks import Block, blocks_with_state
 from shard_coordinator.ownership.shard import Shard, lease_ends_at
 from shard_coordinator.wire.protocol import Work
 
@@ -194,7 +195,7 @@ class WorkWait:
     def _interrupt(self, uses: Collection[object], *, has_lease: bool) -> None:
         """Interrupt these, but leave a use of stored state to its store if that has the time."""
         if has_lease and self._waits.has_short_default and self._waits.may_spare:
-            for block in self._activity.blocks_with_state().intersection(uses):
+            for block in blocks_with_state(self._activity).intersection(uses):
                 block.is_held = True
                 self._spared.add(block)
         self._cancel(use for use in uses if use not in self._spared)
@@ -207,14 +208,15 @@ class WorkWait:
         """Cancel and count these requests or blocks."""
         for use in uses:
             if isinstance(use, Use):
-                if use.loses_work_if_interrupted:
-                    self._activity.is_stop_unclean = True
+                if use.loses_work_if_interrupted or use in self._spared:
+                    self._activity.stop_record.note_doubt("work was interrupted")
                     self._waits.interrupted += not use.is_counted
                     use.is_counted = True
                 use.interrupt()
 
     def review(self, now: float, *, has_turn: bool) -> Step:
         """Return the next step of the stop, and pause or close its shard for that step."""
+        self._activity.state_uses_end_at = self._state_uses_end_at()
         self._ask_task_if_due(now)
         if self._hold.is_active:
             self._hold_messages(now)
@@ -240,6 +242,12 @@ class WorkWait:
             # If the work is part of a message, the connection's next one would only begin more.
             self._hold.release(only_idle=True)
         return step
+
+    def _state_uses_end_at(self) -> float:
+        """A poller keeps such a block open, so the wait must leave time for the stop code."""
+        if not self._shard.may_act():
+            return -math.inf
+        return min(self._deadlines().close_at, self._waits.limits.exit_began_at + _FINISH_S)
 
     def _flush_if_unhealthy(self) -> dict[object, float]:
         """Begin the saves that must precede the stop, and return them as work.
@@ -565,6 +573,11 @@ class WorkWaits:
     def forget(self, shard: Shard) -> None:
         """Drop a wait that has ended."""
         del self._waits[shard]
+        shard.activity.state_uses_end_at = -math.inf
+
+    def count_interruption(self) -> None:
+        """Add to `interrupted`."""
+        self.interrupted += 1
 
     def busy(self, shards: Iterable[Shard], now: float) -> list[str]:
         """Return the keys of the shards that balancing should not choose."""

@@ -9,9 +9,9 @@ use, and the error of a rejected write is raised to it.
 import contextvars
 from typing import Any, Final
 
-from shard_coordinator._support.contexts import job_attempt
 from shard_coordinator._support.held_slot import release_slot
-from shard_coordinator.errors import Contended, Misdirected, OutcomeUnknown, TimedOut, Unavailable
+from shard_coordinator.errors import Contended, OutcomeUnknown, TimedOut, Unavailable
+from shard_coordinator.ownership.work import refusal, running_job
 from shard_coordinator.stored import calls
 from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache
@@ -109,7 +109,7 @@ class Block:
     def _require_live(self) -> None:
         calls.keep_or_raise(self._cache, self.entry)
         if self._use.is_interrupted:  # a thread cannot be cancelled
-            raise Misdirected(f"shard {self.entry.run.shard.key!r} is stopping")
+            raise refusal(f"shard {self.entry.run.shard.key!r} is stopping")
 
     async def commit(self) -> None:
         """Make the copy's changes in the shared value, and wait for their save."""
@@ -179,7 +179,7 @@ class Block:
         try:
             await calls.save(self._cache, self._use)
         except OutcomeUnknown:
-            if job_attempt.get() is None or self.entry.phase is Phase.ENDED:
+            if running_job() is None or self.entry.phase is Phase.ENDED:
                 raise
             return False
         return True

@@ -23,7 +23,8 @@ class Task:
             self.log.record_restart(self.shard)
             for step in steps:
                 if step in (OK, BAD):
-                    self.shard.activity.count_block(OSError() if step == BAD else None)
+                    activity = self.shard.activity
+                    activity.blocks.count(OSError() if step == BAD else None, activity.clock())
                 if step == BAD or isinstance(step, Exception):
                     error = OSError() if step == BAD else step
                     _, self.delay_s = self.log.record(self.shard, error, self.now - started_at)

@@ -20,7 +20,8 @@ from typing import Any, Final
 from shard_coordinator.executor.deadlines import LONG_WORK_S, SOON_S
 from shard_coordinator.executor.runs.inference.members import WatchedMember
 from shard_coordinator.executor.runs.survivors import name_of
-from shard_coordinator.ownership.activity import Activity, Block, ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use, current_task
+from shard_coordinator.ownership.blocks import Block
 
 _SLACK_S: Final = 1.0  # short blocks vary by more than their own length
 _DECAY: Final = 0.9  # per block, so that a long one is forgotten after some dozens of short ones
@@ -127,7 +128,7 @@ class Blocks:
     def is_long(self, block: Block, age_s: float) -> bool:
         """Whether the block is far from its usual end, so that balancing should not wait for it."""
         usual_s = self._histories.get(block.worker(), _History()).usual_s
-        return not block.is_nested and abs(age_s - usual_s) > SOON_S
+        return not (block.is_nested or block.may_last) and abs(age_s - usual_s) > SOON_S
 
     def is_overdue(self, block: Block) -> bool:
         """Whether the block has run for longer than the recent ones like it."""
@@ -137,8 +138,8 @@ class Blocks:
         age_s = self._activity.age_s(use)
         if not (isinstance(use, Block) and use.scope is self._scope):
             return age_s < LONG_WORK_S
-        if use.is_nested:
-            return True  # the block around it decides
+        if use.is_nested or use.may_last:
+            return True  # the block around it decides, or it soon stops being work
         expected_s = self._expected_s(use)
         if expected_s is None:
             return False

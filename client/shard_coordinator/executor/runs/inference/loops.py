@@ -56,7 +56,7 @@ from shard_coordinator.executor.runs.inference.frame_rules import (
 from shard_coordinator.executor.runs.inference.members import WatchedMember
 from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.survivors import name_of
-from shard_coordinator.ownership.activity import Block
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")

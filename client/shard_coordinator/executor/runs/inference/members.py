@@ -51,6 +51,11 @@ class WatchedMember(Member):
         return self.is_cancelled and not self.is_cancellation_deferred
 
     @property
+    def may_be_saving(self) -> bool:
+        """Whether it has had its notice of the stop, and has not ended."""
+        return self.held_error is None and (self.has_seen_stop or super().may_be_saving)
+
+    @property
     def will_check_for_stop(self) -> bool:
         """Whether it reads `is_wanted_elsewhere`, and may have taken a message since it did."""
         return self.checks_for_stop and not self._has_just_checked

@@ -32,7 +32,8 @@ from shard_coordinator.executor.runs.members import Role
 from shard_coordinator.executor.runs.scope import Ending
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.executor.runs.task_scope import TaskScope
-from shard_coordinator.ownership.activity import Block, Use, current_task
+from shard_coordinator.ownership.activity import Use, current_task
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
@@ -176,6 +177,12 @@ class InferringScope(TaskScope[WatchedMember]):
         self._alarm.wake()  # the loop that has started this block may be waiting for its next slot
         is_closed = self.activity.is_stopping or self.ending > Ending.ASKED
         return self.blocks.admits(block, is_closed=is_closed)
+
+    def is_between_blocks(self, block: Block) -> bool:
+        """A new task has probably been given a message that its queue no longer has."""
+        workers = (block.worker(), block.caller())
+        is_main = self.is_in_thread or self._members.get(block.caller()) is self._main
+        return is_main or any(map(self.blocks.has_ended_block, filter(None, workers)))
 
     def is_long(self, use: Use, age_s: float) -> bool:
         """Whether balancing should not wait for this work of the run."""

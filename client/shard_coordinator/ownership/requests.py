@@ -1,0 +1,156 @@
+"""The one way into the code that handles a request for a local shard.
+
+`Executor.receive`, `Switchboard`, the middleware and a server's own outermost block all enter a
+`Request`. It makes the handler running work, and tells a rejection from an interruption.
+
+`Misdirected` tells a sender that nothing has happened, so the sender repeats the request. But the
+kit also raises it for a later step of a handler, whose earlier steps stay saved. After a step, as
+`work.py` defines it, the kit's refusal therefore leaves the request as `OutcomeUnknown`. Code
+inside the request still catches `Misdirected`, and one that the program raises is never changed.
+To call every refusal unknown would fail the requests that merely arrive as their shard stops.
+"""
+
+import asyncio
+import contextvars
+import logging
+from collections.abc import Awaitable, Callable
+from typing import TYPE_CHECKING, Final
+
+from shard_coordinator._support.contexts import RunContext, current_run
+from shard_coordinator.errors import OutcomeUnknown
+from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
+from shard_coordinator.ownership.blocks import Block
+from shard_coordinator.ownership.work import Work, open_work, refusal
+
+if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
+    from shard_coordinator.ownership.shard import Shard
+
+_log: Final = logging.getLogger("shard_coordinator.router")
+
+_orphans: Final[set[asyncio.Task[object]]] = set()  # an event loop refers to its tasks weakly
+
+
+def takes_requests(shard: Shard) -> bool:
+    """Whether a request may begin, because the shard is owned, and neither paused nor stopping."""
+    return shard.may_act() and not shard.activity.is_closed
+
+
+class Request(Work):
+    """A request in progress.
+
+        with Request(shard):
+            await handle(shard)
+
+    On the event loop, enter it right after `owned` has returned the shard. In a thread, call
+    `require_admitted` inside it, because the shard stops in another thread.
+    """
+
+    __slots__ = ("shard",)
+    is_entry = True
+
+    def __init__(
+        self,
+        shard: Shard,
+        use: Use | None = None,
+        around: tuple[Work, ...] | None = None,
+        *,
+        what: str = "a request",
+        is_whole: bool = False,
+    ) -> None:
+        """Prepare a request, which a stop ends through `use`, or by default like a block.
+
+        One that `is_whole` is refused no block while it runs, even in a loop. That is for a handler
+        that has no way to tell its sender how far it has come.
+        """
+        if around is None:
+            around = open_work()
+        if use is None:
+            use = _Handler(shard.activity, what, around)
+            use.is_whole = is_whole
+        super().__init__(shard.activity, use, around)
+        self.shard: Final = shard
+
+    def require_admitted(self) -> None:
+        """Raise `Misdirected` if the shard has closed since the request found it."""
+        if not takes_requests(self.shard):
+            raise refusal(f"shard {self.shard.key!r} has just stopped")
+
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
+        if error is None and isinstance(self.use, _Handler):
+            for outer in self.around:
+                outer.has_step = True
+        is_refused_halfway = error is not None and self._is_refused_halfway(error)
+        super().__exit__(kind, error, trace)
+        if is_refused_halfway:
+            raise OutcomeUnknown(f"the request has done part of its work: {error}") from error
+
+
+class _Handler(Block):
+    """The block in which the kit calls a handler."""
+
+    is_whole = False
+
+    def admits_late(self, block: Use, *, is_looping: bool) -> bool:
+        return self.is_whole or super().admits_late(block, is_looping=is_looping)
+
+    def end_in(self, activity: Activity, error: BaseException | None) -> None:
+        if isinstance(error, asyncio.CancelledError) and activity.is_wanted:
+            activity.stop_record.note_doubt("a request was cancelled by its caller")
+        super().end_in(activity, error)
+
+
+async def call_handler[T](shard: Shard, handle: Callable[[Shard], Awaitable[T]]) -> T:
+    """Await a handler as a request, for a sender in this process.
+
+    If the sender belongs to another shard's task or generator, that shard's stop would cancel the
+    handler halfway, although the handler is its own shard's work. So the handler then runs in a
+    task that outlives that stop, as it would in another process. Any other cancellation still ends
+    the handler, because the caller's own timeout relies on that.
+    """
+    sender = current_run.get()
+    if sender is not None and sender.activity is not shard.activity and not sender.is_in_clean_up:
+        return await _call_apart_from(sender, shard, handle)
+    with Request(shard):
+        return await handle(shard)
+
+
+async def _call_apart_from[T](
+    sender: RunContext, shard: Shard, handle: Callable[[Shard], Awaitable[T]]
+) -> T:
+    if isinstance(sender, ShardTaskScope):
+        sender.note_other_shard()
+    context = contextvars.copy_context()
+    context.run(current_run.set, None)
+    task = asyncio.create_task(_outcome_of(shard, handle), context=context)
+    while not task.done():
+        try:
+            await asyncio.wait({task})
+        except asyncio.CancelledError:
+            if sender.is_in_clean_up:
+                _orphans.add(task)
+                task.add_done_callback(_forget_orphan)
+                raise
+            if not task.cancel():
+                raise
+    outcome = task.result()
+    if isinstance(outcome, BaseException):
+        raise outcome
+    return outcome[0]
+
+
+async def _outcome_of[T](
+    shard: Shard, handle: Callable[[Shard], Awaitable[T]]
+) -> tuple[T] | BaseException:
+    """Return the error too, because a `SystemExit` that left its task would end the event loop."""
+    try:
+        with Request(shard) as request:
+            request.require_admitted()
+            return (await handle(shard),)
+    except (Exception, SystemExit) as error:  # noqa: BLE001 - user code
+        return error
+
+
+def _forget_orphan(task: asyncio.Task[object]) -> None:
+    _orphans.discard(task)
+    if not task.cancelled() and isinstance(error := task.result(), BaseException):
+        _log.warning("request_failed_after_its_sender_stopped error=%r", error, exc_info=error)

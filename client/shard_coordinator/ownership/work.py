@@ -1,0 +1,172 @@
+"""Answers "which work is this?", and decides whether that work may begin a block during a stop.
+
+A request, a job and a block each run their code inside a `Work`. `running_work` lists those around
+the running code, also in the tasks and threads that it starts.
+
+A stop waits for its shard's work, and closes the shard if that takes long. The work may by then
+have made half of a change, and need a further block for the other half. To refuse that block would
+save half of the change. But to admit every block would let a loop of blocks run into the time
+limit, and be cancelled in the middle of an item. So work may begin blocks until it looks like a
+loop: see `Work.admits`.
+
+A *step* is something that the work has done, and that a repetition would do again: a block that has
+ended, a use of a key whose changes were not discarded, a request of its own, or a read of the
+shard's state, which it can then change unseen. `requests.py` says what follows from a step.
+"""
+
+import contextvars
+import logging
+from typing import TYPE_CHECKING, Final, Self
+
+from shard_coordinator.errors import Misdirected
+
+if TYPE_CHECKING:
+    from shard_coordinator.ownership.activity import Activity, Use
+
+_log: Final = logging.getLogger("shard_coordinator.keeper")
+
+STATE_USE: Final = "a use of stored state"
+"""The `what` of the blocks that `Stored.use` opens."""
+# Work counts as a loop once so many of its blocks have ended, or they have taken so long in all.
+_LOOP_BLOCKS: Final = 4
+_LOOP_S: Final = 1.0
+
+running_work: Final = contextvars.ContextVar[tuple["Work", ...]]("running_work", default=())
+"""The outermost first. It includes work that has ended, because a block can end in another context,
+and a task can outlive the work that has started it. Read it with `open_work`."""
+
+
+def open_work() -> tuple[Work, ...]:
+    """Return the work around the running code, of any shard, the outermost first."""
+    around = running_work.get()
+    if not around or (len(around) == 1 and around[0].use is None):  # the usual cases
+        return ()
+    return tuple([work for work in around if work.use is not None])
+
+
+def running_job() -> Use | None:
+    """Return the run of a scheduled job to which the running code belongs."""
+    around = running_work.get()
+    return around[0].use if around and isinstance(around[0], JobWork) else None
+
+
+def note_step() -> None:
+    """Record that the running work may have had an effect."""
+    for work in running_work.get():
+        work.has_step = True
+
+
+def refusal(detail: str) -> Misdirected:
+    """Return the error with which the kit refuses something that running work has asked for."""
+    error = Misdirected(detail)
+    error._is_from_kit = True  # noqa: SLF001 - internal to the kit
+    return error
+
+
+def is_refusal(error: BaseException | None) -> bool:
+    """Whether `refusal` has made the error, or all errors of the group."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_refusal, error.exceptions))
+    return isinstance(error, Misdirected) and error._is_from_kit  # noqa: SLF001 - as above
+
+
+class Work:
+    """The code that runs under one `Use`. As a context manager, it also begins and ends that use.
+
+    It drops the use at its end, so a task that outlives it keeps little alive.
+    """
+
+    __slots__ = ("_blocks_ended", "_blocks_s", "activity", "around", "has_step", "inner", "use")
+
+    is_entry = False
+    """Whether the kit has called this code. A block outside all such work is a server's request."""
+
+    def __init__(self, activity: Activity, use: Use, around: tuple[Work, ...]) -> None:
+        self.activity: Final = activity
+        self.use: Use | None = use
+        """None once it has ended."""
+        self.around = around
+        """The `open_work` at its beginning."""
+        self.inner: set[Work] | None = use.inner_work
+        self.has_step = False
+        self._blocks_ended, self._blocks_s = 0, 0.0
+
+    def claim(self) -> None:
+        """Make the running code, and the tasks and threads that it starts, part of this work."""
+        running_work.set((*self.around, self))
+        for outer in self.around:
+            if outer.inner is not None:
+                outer.inner.add(self)
+
+    def release(self) -> None:
+        """Undo `claim`, in any context."""
+        for outer in self.around:
+            if outer.inner is not None:
+                outer.inner.discard(self)
+        # Without `around`, blocks that each start their successor form no chain.
+        self.use, self.around = None, ()
+
+    def __enter__(self) -> Self:
+        self.claim()
+        if self.use is not None:
+            self.activity.begin(self.use)
+        return self
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if (use := self.use) is None:
+            return
+        try:
+            if error is not None and self._is_refused_halfway(error):
+                self._report_refusal(use)
+        finally:
+            self.release()
+            use.end_in(self.activity, error)
+
+    def _is_refused_halfway(self, error: BaseException) -> bool:
+        is_repeatable = self.use is None or self.use.is_repeatable
+        return self.has_step and not is_repeatable and is_refusal(error)
+
+    def _report_refusal(self, use: Use) -> None:
+        """Report it like an interruption, unless it has had one, or no stop has caused it."""
+        activity = self.activity
+        is_outermost = all(outer.activity is not activity for outer in self.around)
+        if is_outermost and not use.is_counted and (activity.is_wanted or activity.is_stopping):
+            _log.warning("work_interrupted_by_shard_stop what=%r", use.what)
+            activity.stop_record.note_doubt("work was refused halfway")
+            activity.stop_record.count_interruption()
+
+    # Blocks inside it
+
+    def admits(self, block: Use) -> bool:
+        """Whether the block begins although the shard is stopping. Called in the block's thread.
+
+        The scope of a shard's task decides about that task's blocks; see `ShardTaskScope.admits`.
+        """
+        use = self.use
+        if use is None or use.scope is not None or not self.activity.is_open(block):
+            return False
+        is_looping = self._blocks_ended >= _LOOP_BLOCKS or self._blocks_s >= _LOOP_S
+        return self.activity.is_open(use) and use.admits_late(block, is_looping=is_looping)
+
+    def note_block_end(self, duration_s: float, error: BaseException | None) -> None:
+        """Record the end of an `in_use` block that was admitted inside this work."""
+        self._blocks_ended += 1
+        self._blocks_s += duration_s
+        self.has_step |= not isinstance(error, Misdirected)
+
+
+class JobWork(Work):
+    """One run of a scheduled job. It is inside no other work, whichever code has woken it."""
+
+    __slots__ = ()
+    is_entry = True
+
+    def __init__(self, activity: Activity, use: Use) -> None:
+        super().__init__(activity, use, ())
+
+
+class TaskThread(Work):
+    """The thread of a plain task function. It only tells the task's blocks from requests."""
+
+    __slots__ = ()
+    is_entry = True
