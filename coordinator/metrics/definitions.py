@@ -26,6 +26,7 @@ Definitions = Mapping[str, tuple[str, tuple[str, ...]]]
 
 _BY_NAMESPACE: Final = ("namespace",)
 _BY_EXECUTOR: Final = ("namespace", "executor")
+_BY_METHOD: Final = (*_BY_EXECUTOR, "method")
 
 NODE_GAUGES: Final[Definitions] = {
     "raft_is_leader": ("1 if this node is the leader", ()),
@@ -200,6 +201,10 @@ LEADER_GAUGES: Final[Definitions] = {
         "Time for which a health check has failed, only for the executor where that is longest",
         (*_BY_EXECUTOR, "error"),
     ),
+    "executor_median_shard_seconds": (
+        "Mean latency of an executor's median shard in about the last minute",
+        _BY_EXECUTOR,
+    ),
     "worker_keys": ("Keys in a web worker's memory", _BY_EXECUTOR),
     "worker_running_requests": (
         "Mean number of requests that hold a slot of a web worker's `max_concurrent_requests`",
@@ -269,6 +274,13 @@ WORKER_COUNTERS: Final[Definitions] = {
     ),
     "worker_errors": ("Error responses that the middleware produced", (*_BY_EXECUTOR, "cause")),
     "worker_wait_seconds": ("Time that requests spent waiting for a shard", _BY_EXECUTOR),
+    "executor_requests": ("Requests that an executor's shards have served", _BY_METHOD),
+    "executor_request_errors": ("Requests that have failed in an executor's shards", _BY_METHOD),
+    "executor_timed_requests": (
+        "Served requests, except long polls, streams and sockets",
+        _BY_METHOD,
+    ),
+    "executor_request_seconds": ("Total duration of an executor's timed requests", _BY_METHOD),
 }
 """Each worker's own totals, so an election or a lost heartbeat does not change them."""
 

@@ -38,7 +38,8 @@ NAMESPACES_MAX: Final = 100
 """Namespaces with their own series (about 100 each). Bounds the cardinality in Prometheus."""
 
 EXECUTORS_MAX: Final = 1_000
-"""Executors with their own series (up to 8 each, or 25 for a web worker), across all namespaces."""
+"""Executors with their own series across all namespaces. Each has up to 8, or 25 if it is a web
+worker, and 4 for each method of its requests."""
 
 _MOVE_CAUSES: Final = (Cause.BALANCE, Cause.RESTART, *REQUIRED_CAUSES)
 
@@ -297,6 +298,19 @@ def _add_traffic(families: MetricFamilies, view: LeaderView, executor: str) -> N
             families.add("worker_waiting_requests", process.backlog or 0.0, *labels)
 
 
+def _add_requests(families: MetricFamilies, view: LeaderView, executor: str) -> None:
+    if (report := view.soft.requests.current(view.namespace, executor, view.now)) is None:
+        return
+    labels = (view.namespace.info.name, executor)
+    if report.median_shard_s is not None:
+        families.add("executor_median_shard_seconds", report.median_shard_s, *labels)
+    for method, totals in sorted(report.methods.items()):
+        families.add("executor_requests", totals.count, *labels, method)
+        families.add("executor_request_errors", totals.errors, *labels, method)
+        families.add("executor_timed_requests", totals.timed, *labels, method)
+        families.add("executor_request_seconds", totals.total_s, *labels, method)
+
+
 def _add_memory(families: MetricFamilies, view: LeaderView, executor: str) -> None:
     if not view.namespace.has_limits:
         return
@@ -321,6 +335,7 @@ def add_executors(families: MetricFamilies, view: LeaderView, listed: Iterable[s
         if age_s is not None:
             families.add("executor_heartbeat_age_seconds", age_s, name, executor)
         _add_traffic(families, view, executor)
+        _add_requests(families, view, executor)
         _add_memory(families, view, executor)
         signals = soft.loads.process(executor)
         if executor not in view.silent and signals is not None and signals.cpu_cores is not None:

@@ -71,4 +71,5 @@ def test_labels_are_a_fixed_set_without_shard_keys() -> None:
         # These are only on `workers_unreachable`, which has at most five series per namespace.
         "host", "addresses", "from_hosts",
         "error",  # only on `unhealthy_longest_seconds`, which has at most one
+        "method",  # an executor reports at most 32
     }  # fmt: skip

@@ -528,7 +528,8 @@ class Operator:
     ) -> AsyncIterator[views.ShardView]:
         """Iterate over at most `limit` shards, fetching pages as needed.
 
-        A shard that exists throughout comes exactly once.
+        A shard that exists throughout comes exactly once. `sort` is `key`, `load`, `latency` or
+        `errors`.
         """
 
         async def read(size: int, page: str | None) -> tuple[Sequence[views.ShardView], str | None]:

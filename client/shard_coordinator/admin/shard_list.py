@@ -27,10 +27,11 @@ async def each_shard[T](
 ) -> AsyncIterator[T]:
     """Yield at most `limit` shards, each once.
 
-    A list by load ends with an election or a long pause. It then begins again, without the shards
-    that were yielded. That is impossible if it began at a `page`, whose predecessors are unknown.
+    A list by a figure ends with an election or a long pause. It then begins again, without the
+    shards that were yielded. That is impossible if it began at a `page`, whose predecessors are
+    unknown.
     """
-    can_restart = sort == "load" and page is None
+    can_restart = sort not in (None, "key") and page is None
     seen: set[str] = set()
     yielded = position = restarts = 0
     while limit is None or yielded < limit:

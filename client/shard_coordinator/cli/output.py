@@ -2,12 +2,14 @@
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import starmap
 from operator import itemgetter
 from typing import Any, Final, Literal
 
 import msgspec
 from rich.cells import cell_len, set_cell_size
 
+from shard_coordinator.cli import request_tables
 from shard_coordinator.cli.errors import printable
 
 Format = Literal["table", "wide", "json", "jsonl", "name"]
@@ -118,6 +120,10 @@ def _last_error(row: Row) -> object:
     return _shortened(row["last_error"]["error"], _ERROR_CHARS_MAX)
 
 
+def _request_error(row: Row) -> object:
+    return _shortened((row.get("requests") or {}).get("last_error", ""), _ERROR_CHARS_MAX)
+
+
 def _has_any(rows: Sequence[Row], fields: list[str]) -> bool:
     return any(row.get(field) for row in rows for field in fields)
 
@@ -131,6 +137,12 @@ def format_age(age_s: float | None) -> str | None:
 
 def _traffic_column(title: str, cell: Callable[[Row], object], *, wide: bool = False) -> Column:
     return Column(title, lambda row: row.get("traffic") and cell(row["traffic"]), wide, "traffic")
+
+
+def _request_column(title: str, cell: Callable[[Row], object]) -> Column:
+    return Column(
+        title, lambda row: row.get("requests") and cell(row["requests"]), needs="requests"
+    )
 
 
 def _rate(field: str) -> Callable[[Row], object]:
@@ -190,6 +202,9 @@ EXECUTORS: Final = TableLayout(
         Column("RECENT", _recent, needs="load recent_load"),
         Column("MEMORY/CEILING", _memory_use, needs="max_memory"),
         Column("HEALTH-ERROR", _health_error, needs="health_error"),
+        *starmap(_request_column, request_tables.FIGURES.items()),
+        _request_column("SLOWEST", request_tables.slowest_shard),
+        _request_column("MOST-FAILING", request_tables.most_failing_shard),
     ),
 )
 SHARDS: Final = TableLayout(
@@ -216,6 +231,15 @@ SHARDS: Final = TableLayout(
         Column("LAST-ERROR", _last_error, needs="last_error child_error"),
         Column("PARKED-UNTIL", lambda row: row.get("parked_until"), needs="parked_until"),
         Column("PARKED-BY", lambda row: row.get("parked_by"), needs="parked_by"),
+    ),
+)
+SHARD_REQUESTS: Final = TableLayout(
+    "shards",
+    "key",
+    (
+        *map(field_column, ("key", "executor", "host")),
+        *starmap(_request_column, request_tables.FIGURES.items()),
+        Column("LAST-ERROR", _request_error, needs="requests"),
     ),
 )
 DRAINS: Final = TableLayout(

@@ -64,6 +64,7 @@ from shard_coordinator.views.plans import (
     ZoneLossView,
 )
 from shard_coordinator.views.policies import BalancerPolicy, HandoffPolicy, Policy, Pool
+from shard_coordinator.views.requests import ExecutorRequestsView, RequestsView, ShardRequestsView
 from shard_coordinator.views.shards import (
     DeclareAnswer,
     NotThere,
@@ -94,6 +95,7 @@ __all__ = [
     "EpochFloor",
     "EventView",
     "EventsPage",
+    "ExecutorRequestsView",
     "ExecutorShare",
     "ExecutorView",
     "ExecutorsPage",
@@ -125,9 +127,11 @@ __all__ = [
     "PoolsPage",
     "RealisedView",
     "RejectedMove",
+    "RequestsView",
     "ReturningExecutor",
     "RoomView",
     "ShardErrorView",
+    "ShardRequestsView",
     "ShardThen",
     "ShardView",
     "ShardsPage",

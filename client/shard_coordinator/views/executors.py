@@ -2,6 +2,7 @@
 
 from msgspec import Struct
 
+from shard_coordinator.views.requests import ExecutorRequestsView
 from shard_coordinator.wire.protocol import ProcessSignals
 
 
@@ -96,6 +97,8 @@ class ExecutorView(Struct, frozen=True):
     owned_load: float | None = None
     """The mean load of the shards that it owns now. In `load` and `utilisation`, a moving shard
     already counts at its next owner."""
+    requests: ExecutorRequestsView | None = None
+    """Its shards' recent requests; null if it is silent, or has reported none."""
 
 
 class ReturningExecutor(Struct, frozen=True):

@@ -5,6 +5,7 @@ from msgspec import Struct
 from shard_coordinator.views.events import EventView
 from shard_coordinator.views.executors import AwaitedWork
 from shard_coordinator.views.jobs import JobView
+from shard_coordinator.views.requests import ExecutorRequestsView, ShardRequestsView
 
 
 class Strike(Struct, frozen=True):
@@ -104,6 +105,10 @@ class ShardView(Struct, frozen=True):
     parked_until: str | None = None  #: When the park expires; null if it does not.
     parked_by: str | None = None
     """Who parked it: an operator, or `coordinator`. Null if it is not parked, or if unknown."""
+    requests: ShardRequestsView | None = None
+    """Its recent requests; null unless it is among its owner's slowest or most failing shards."""
+    executor_requests: ExecutorRequestsView | None = None
+    """Those of its owner, to compare with. Lists omit them."""
 
 
 class ShardsPage(Struct, frozen=True):

@@ -14,6 +14,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from shard_coordinator.wire.requests import RequestsReport
 from shard_coordinator.wire.traffic import Traffic
 
 FILE_MARK_LABEL: Final = "shard-coordinator.file-mark"
@@ -186,6 +187,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     jobs: dict[str, JobReport] = {}  # by name
     wants_probe: bool = False  # after `follows_crash`, until a shard has worked
     health: HealthReport | UnsetType = UNSET
+    requests: RequestsReport | UnsetType = UNSET
 
 
 class EpochRef(Struct, frozen=True):
@@ -319,6 +321,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     accepts_clean_stops: bool = False  # false until every node has been upgraded
     accepts_ends: bool = False  # false until every node has been upgraded
     wakes_are_full: bool = False
+    accepts_requests: bool = False
     wants_idle_offers: bool = False  # the executor has a limit on its shards
     needs_room: bool = False  # another shard waits for a place
     has_job_runs: bool = False  # a `JobsRequest` would return requested runs

@@ -17,6 +17,12 @@ from coordinator.api.admin.awaited_work import shown_status
 from coordinator.api.admin.balance_views import describe_blocked, hold_views, pause_view
 from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
 from coordinator.api.admin.pools import pool_views
+from coordinator.api.admin.request_views import (
+    executor_requests,
+    listed_shards,
+    most_failing,
+    slowest,
+)
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.traffic import traffic_view
 from coordinator.api.dispatch.context import AppContext, RequestContext, timestamp
@@ -64,6 +70,7 @@ from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
+from shard_coordinator.views import ShardRequestsView
 
 routes: Final = RouteTable()
 CELLS_MAX: Final = 3_000  # Shards listed individually: about 100 KB, and more than a screen shows.
@@ -71,6 +78,7 @@ CELLS_PER_EXECUTOR_MAX: Final = 400
 HEAVIEST_MAX: Final = 100
 FAILING_MAX: Final = 100
 KEYS_PER_ERROR_MAX: Final = 3
+REQUESTS_MAX: Final = 10
 CRASHES_MAX: Final = 100
 SERIES_MS: Final = 12 * 3600 * 1000
 _COLUMN_WORK: Final = 50
@@ -162,6 +170,7 @@ def _build_placement(
     bound = yield from pooled_bound(counted_in_bound, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now, at_ms)
     heaviest = yield from _heaviest_shards(namespace, inputs, columns)
+    requests = yield from _worst_requests(namespace, soft, now)
     hold_list = hold_views(namespace, soft, app)
     yield len(soft.failures) + _COLUMN_WORK * len(columns)
     # Count the same executors as GET /balance.
@@ -225,7 +234,21 @@ def _build_placement(
         pools=pool_views(namespace, soft, now) if namespace.has_limits else [],
         executors=columns,
         heaviest=heaviest,
+        requests=requests,
     )
+
+
+def _worst_requests(
+    namespace: NamespaceState, soft: SoftState, now: float
+) -> Incremental[list[ShardRequestsView]]:
+    shards: list[ShardRequestsView] = []
+    for name in [*namespace.executors]:
+        if listed := listed_shards(namespace, soft, name, now):
+            shards += listed
+            worst = (*most_failing(shards, REQUESTS_MAX), *slowest(shards, REQUESTS_MAX))
+            shards = [*{one.key: one for one in worst}.values()]
+            yield _COLUMN_WORK * len(listed)
+    return shards
 
 
 def _failing_views(soft: SoftState, shards: list[Shard]) -> list[FailingShard]:
@@ -287,6 +310,7 @@ def _build_columns(
             cut_off=name in soft.cut_off,
             health_error=soft.health_checks.error(name),
             traffic=traffic_view(namespace, soft, name),
+            requests=executor_requests(namespace, soft, name, now),
             has_capacity=has_known_capacity(namespace, soft, name),
             cells=cells,
             failing_cells=_failing_cells(namespace, soft, cells, now),

@@ -10,6 +10,7 @@ from aiohttp import web
 from coordinator.api.admin.awaited_work import oldest, shown_status, work_of_executor
 from coordinator.api.admin.leader_state import soft_state_if_leader
 from coordinator.api.admin.previews import preview_drain
+from coordinator.api.admin.request_views import executor_requests
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.submit import action_fields, submit_command
 from coordinator.api.admin.traffic import traffic_view
@@ -208,6 +209,7 @@ def _executor_view(
         cut_off=executor.id in soft.cut_off if soft else None,
         health_error=soft.health_checks.error(executor.id) if soft else "",
         traffic=traffic_view(namespace, soft, executor.id) if soft else None,
+        requests=executor_requests(namespace, soft, executor.id, now),
         shards=len(owned),
         starting=None if health is None else health[Health.STARTING],
         failing=None if health is None else health[Health.FAILING],

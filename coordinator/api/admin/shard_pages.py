@@ -13,6 +13,7 @@ from operator import methodcaller
 from typing import Final, NamedTuple
 
 from coordinator.api.admin.leader_state import soft_state_if_leader
+from coordinator.api.admin.request_views import shard_requests
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.http.listings import SLICE_KEYS, Listing, LoadList, SortedKeys
 from coordinator.api.http.page_tokens import KeyPosition, LoadPosition
@@ -20,11 +21,14 @@ from coordinator.api.http.problems import ApiError
 from coordinator.core.model.shard import Shard
 from coordinator.core.queries.shard_health import health_of
 from coordinator.core.queries.status import load_ranks
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.table import PARTS
 from coordinator.core.tracking.soft_state import SoftState
 
 # Shards searched per loop iteration. A million at once take 0.6 s, which causes an election.
 SCAN_SHARDS: Final = 5_000
+FIGURES: Final = ("load", "latency", "errors")
+"""The orders that change between pages. All are paged like that by load."""
 
 
 class Page(NamedTuple):
@@ -37,7 +41,7 @@ class Page(NamedTuple):
 
 async def read_page(ctx: RequestContext[None], limit: int) -> Page:
     """Return the page that the request asks for. Only the last page of a list can be empty."""
-    if ctx.query.get("sort") == "load":
+    if ctx.query.get("sort") in FIGURES:
         first, later = _first_by_load, _later_by_load
     else:
         first, later = _first_by_key, _later_by_key
@@ -113,8 +117,8 @@ async def _sort_again(
     if position != lost:
         raise ApiError(
             "conflict",
-            "the order by load has changed, and this node does not have the former one, as after"
-            " an election or a long pause; start again without `page`",
+            f"the order by {ctx.query['sort']} has changed, and this node does not have the former"
+            " one, as after an election or a long pause; start again without `page`",
         )
     name = ctx.app.load_lists.begin(LoadList(_query(ctx), (), listing.total, listing))
     return position._replace(name=name), listing
@@ -132,8 +136,9 @@ async def _page(
 
 
 def _query(ctx: RequestContext[None]) -> Hashable:
-    info = ctx.namespace.info
-    return info.name, info.created_revision, *map(ctx.query.get, ("executor", "state", "health"))
+    info, sort = ctx.namespace.info, ctx.query.get("sort", "key")
+    filters = map(ctx.query.get, ("executor", "state", "health"))
+    return info.name, info.created_revision, sort, *filters
 
 
 def _query_in_term(ctx: RequestContext[None]) -> Hashable:
@@ -166,7 +171,7 @@ async def _sort_by_load(
     runs, total, left_out = [], 0, set(without)
     async for scanned in _scan(ctx):
         shards = [shard for shard in scanned if shard.key not in left_out] if left_out else scanned
-        pairs = map(partial(_load_order, soft_state_if_leader(ctx)), shards)
+        pairs = map(_order(ctx), shards)
         run = nsmallest(limit or len(shards), [*pairs])
         # Keeping the pairs would take five times the memory.
         runs.append(
@@ -212,6 +217,25 @@ def _matching(ctx: RequestContext[None], shards: Iterable[Shard | None]) -> list
     if soft is None:  # an empty list would say that nothing fails
         raise ApiError("no_leader", "only the leader knows the health of shards; retry")
     return [shard for shard in matching if health_of(ctx.namespace, soft, shard, now) == health]
+
+
+def _order(ctx: RequestContext[None]) -> Callable[[Shard], tuple[float, str]]:
+    soft, sort = soft_state_if_leader(ctx), ctx.query["sort"]
+    if sort == "load":
+        return partial(_load_order, soft)
+    if soft is None:  # the order by key would say that no shard is slow
+        raise ApiError("no_leader", "only the leader knows the requests of shards; retry")
+    return partial(_request_order, ctx.namespace, soft, sort, ctx.app.clock.monotonic())
+
+
+def _request_order(
+    namespace: NamespaceState, soft: SoftState, sort: str, now: float, shard: Shard
+) -> tuple[float, str]:
+    """Sort key: slowest or most failing first, unlisted last, ties by shard key."""
+    view = shard_requests(namespace, soft, shard, now)
+    if view is None:
+        return 1.0, shard.key
+    return -(view.errors if sort == "errors" else view.mean_s or 0.0), shard.key
 
 
 def _load_order(soft: SoftState | None, shard: Shard) -> tuple[float, str]:

@@ -9,8 +9,9 @@ from coordinator.api.admin.awaited_work import work_of_shard
 from coordinator.api.admin.events import event_view
 from coordinator.api.admin.job_views import jobs_of_shard
 from coordinator.api.admin.leader_state import soft_state_if_leader
+from coordinator.api.admin.request_views import executor_requests, shard_requests
 from coordinator.api.admin.route_table import RouteTable
-from coordinator.api.admin.shard_pages import read_page
+from coordinator.api.admin.shard_pages import FIGURES, read_page
 from coordinator.api.dispatch.context import RequestContext, timestamp
 from coordinator.api.dispatch.parameters import (
     BY_EXECUTOR,
@@ -51,7 +52,11 @@ CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
         BY_EXECUTOR,
         Parameter("state", "Filter by state.", choices=tuple(map(str, ShardState))),
         Parameter("health", "Filter by health.", choices=tuple(map(str, Health))),
-        Parameter("sort", "Sort by key (default) or by descending load.", choices=("key", "load")),
+        Parameter(
+            "sort",
+            "Sort by key (default), or by a figure in descending order.",
+            choices=("key", *FIGURES),
+        ),
         Parameter("limit", f"Page size. Default: {PAGE_DEFAULT}.", "integer", upper=PAGE_MAX),
         page_parameter(page_tokens.PATTERN),
     ),
@@ -100,6 +105,7 @@ async def show_shard(ctx: RequestContext[None]) -> web.Response:
                 for other in explanation.elsewhere
             ],
             decision=explanation.decision,
+            executor_requests=executor_requests(namespace, soft, shard.executor or "", now),
             history=[event_view(event) for event in explanation.events],
         )
     return ctx.respond_read(view, namespace)
@@ -160,6 +166,7 @@ def _shard_view(ctx: RequestContext[Any], soft: SoftState | None, shard: Shard) 
         temporary=shard.key in namespace.temporary,
         overdue=shard.overdue,
         waiting=work_of_shard(soft, shard, now),
+        requests=shard_requests(namespace, soft, shard, now),
         cooldown_left_s=stats.cooldown_left_s if stats else None,
         reserved=shard.reserved,
         previous=shard.previous,

@@ -28,6 +28,7 @@ _FEATURES: Final = HeartbeatResponse(
     term=0,
     accepts_memory=True,
     accepts_unused=True,
+    accepts_requests=True,
 )
 """The heartbeat fields that this release accepts. Each response replaces the other values."""
 

@@ -4,7 +4,14 @@ from msgspec import UNSET, Struct, UnsetType
 
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.core.model.policy import BalancerMode
-from shard_coordinator.views import HoldView, PauseView, PoolView, TrafficView
+from shard_coordinator.views import (
+    ExecutorRequestsView,
+    HoldView,
+    PauseView,
+    PoolView,
+    ShardRequestsView,
+    TrafficView,
+)
 
 Cell = tuple[str, float, str]
 
@@ -52,6 +59,7 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     """Whether it gets no shards because of its links to workers, its store or its health check."""
     health_error: str  #: The last error of its own health check; empty unless that fails now.
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
+    requests: ExecutorRequestsView | None  #: Its shards' recent requests, if it reports any.
     cells: list[Cell]
     """Its heaviest shards in descending order, as `[key, load, hold]`. The hold says why a shard
     cannot move: `pinned`, `in_flight`, `failing`, `failed_stop`, `busy`, `cooldown`, `unmeasured`,
@@ -132,6 +140,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     pools: list[PoolView]  #: The pools; empty unless a pool or ceiling is configured.
     executors: list[ExecutorColumn]  #: The executors, sorted by name.
     heaviest: list[HeavyShard]  #: Up to 100 assigned shards, heaviest first.
+    requests: list[ShardRequestsView]  #: The ten shards with the most errors, then the ten slowest.
 
 
 class OwnedFigures(Struct, frozen=True, kw_only=True):

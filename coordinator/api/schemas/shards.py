@@ -56,6 +56,7 @@ class ShardView(views.ShardView, frozen=True, kw_only=True):
     decision: str | UnsetType | None = UNSET  # type: ignore[assignment]
     history: list[EventView] | UnsetType = UNSET  # type: ignore[assignment]
     jobs: list[JobView] | UnsetType = UNSET  # type: ignore[assignment]
+    executor_requests: views.ExecutorRequestsView | UnsetType | None = UNSET  # type: ignore[assignment]
     then: ShardThen | UnsetType = UNSET  # type: ignore[assignment]
 
 

@@ -153,6 +153,34 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     store_error: str = ""  #: The store's last error. The first 256 characters are kept.
 
 
+class RequestTotals(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The requests of one method that have ended since the process started."""
+
+    count: Count  #: Their number.
+    errors: Count = 0  #: Those that have failed.
+    timed: Count = 0  #: Those that have a duration, unlike long polls, streams and sockets.
+    total_s: Measurement = 0.0  #: The sum of the durations.
+
+
+class RecentRequests(RequestTotals, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The requests of an executor or a shard that have ended within `window_s`."""
+
+    max_s: Measurement = 0.0  #: The longest duration.
+    error: str = ""  #: A shard's last error. The first 256 characters are shown.
+
+
+class RequestsReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """The requests that an executor's shards have served. They are only shown."""
+
+    window_s: Measurement  #: The period of `recent` and `shards`: about a minute.
+    recent: RecentRequests  #: Those of all its shards.
+    median_shard_s: Measurement | None = None  #: The median of its shards' mean durations.
+    shards: Annotated[dict[str, RecentRequests], Meta(max_length=20)] = {}
+    """By key, its ten slowest shards, and the ten with the most errors."""
+    methods: Annotated[dict[JobName, RequestTotals], Meta(max_length=32)] = {}
+    """By method, for the metrics. Each name becomes a label, so it must not contain a key."""
+
+
 class HealthReport(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The results of a program's own health check. Without any field, it has no result yet."""
 
@@ -256,6 +284,8 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     none."""
     health: HealthReport | None = None
     """In every heartbeat of an executor that has a health check."""
+    requests: RequestsReport | None = None
+    """After a response with `accepts_requests`, in every heartbeat once a shard has served one."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it

@@ -8,6 +8,7 @@ import {
   formatTime, formatUse, formatWork, humanize, unitFor,
 } from "./format.js";
 import { renderJobStates } from "./jobs.js";
+import { describeRequests, formatLatency } from "./requests.js";
 
 const HEAVIEST_SHOWN = 10;
 
@@ -37,6 +38,7 @@ export function renderShard(shard, { pool, open, nowMs }) {
       ["Has run since then for", shard.running_s ? formatDuration(shard.running_s) : null],
       ["Last error", shard.last_error &&
         `${shard.last_error.error} (on ${shard.last_error.executor} at ${formatTime(new Date(shard.last_error.at))})`],
+      ...(shard.executor_requests ? shardRequestFields(shard) : []),
       ["Next owner", shard.next],
       ["Waiting for", shard.waiting && formatWork(shard.waiting)],
       ["Mean load", shard.load === null ? "not measured" : formatNumber(shard.load)],
@@ -96,6 +98,7 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
       ["CPU cores", process.cpu_cores === undefined ? null : formatNumber(process.cpu_cores)],
       ["Event loop lag", process.event_loop_lag_s == null ? null : formatDuration(process.event_loop_lag_s)],
       ["Backlog", process.backlog === undefined ? null : formatNumber(process.backlog)],
+      ...(executor.requests ? executorRequestFields("Served requests", executor.requests) : []),
       ...(executor.traffic ? trafficFields(executor.traffic) : []),
       ["Joined", formatTime(new Date(executor.joined_at))],
       ["Restarts in 24 h", executor.restarts
@@ -128,6 +131,19 @@ function describeEvent(event) {
 
 function describeOrder({ target, by, reason }) {
   return `of ${target.replace("/", " ")}, by ${by || "unknown"}${reason && `: ${reason}`}`;
+}
+
+function shardRequestFields({ requests, executor_requests: ofExecutor }) {
+  return [
+    ["Requests", requests ? describeRequests(requests) : "not among its executor's slowest or most failing shards"],
+    ["Last request error", requests?.last_error],
+    ...executorRequestFields("Its executor's requests", ofExecutor),
+  ];
+}
+
+function executorRequestFields(name, requests) {
+  const median = requests.median_shard_s;
+  return [[name, describeRequests(requests)], ["Median shard's latency", median === null ? null : formatLatency(median)]];
 }
 
 function trafficFields(traffic) {

@@ -20,6 +20,7 @@ import { atOwners } from "./owners.js";
 import { showParked } from "./parked.js";
 import { showPools } from "./pools.js";
 import { LIVE_MS, Readings } from "./readings.js";
+import { showRequests } from "./requests.js";
 import { loadedKeys } from "./search.js";
 import { describeLive, findStaleness, showCardAges, showStatus } from "./status.js";
 import { EventsTable, ExecutorsTable, showCapacity, showPlan } from "./tables.js";
@@ -74,6 +75,7 @@ const VIEWS = {
     showTiles(drawn);
     showHolds(placement?.holds ?? [], api.endpoint);
     showFailing(placement ?? { errors: [], failing: 0 }, open);
+    showRequests(placement?.requests ?? [], open);
     showPools(placement?.pools ?? [], open);
     drawDrains();
     drawCalculations();

@@ -7,6 +7,7 @@ import {
 } from "./format.js";
 import { blankRow, byId, el, link, renderList, setText, setVisible, setWidth } from "./dom.js";
 import { hasPools } from "./pools.js";
+import { showFigures } from "./requests.js";
 
 const PAGE_SIZE = 25;
 const EVENTS_SHOWN = 40;
@@ -49,6 +50,8 @@ export class ExecutorsTable {
     this.hasMemory = placement.executors.some((executor) => executor.max_memory);
     this.hasTraffic = placement.executors.some((executor) => executor.traffic);
     for (const heading of document.querySelectorAll("[data-traffic]")) setVisible(heading, this.hasTraffic);
+    this.hasRequests = placement.executors.some((executor) => executor.requests);
+    for (const heading of document.querySelectorAll("[data-requests]")) setVisible(heading, this.hasRequests);
     this.hasUnsavedHold = placement.holds?.some((hold) => hold.kind === "unsaved") ?? false;
     this.hasRestarts = placement.executors.some((executor) => executor.restarts);
     setVisible(byId("executors-restarts"), this.hasRestarts);
@@ -83,7 +86,7 @@ export class ExecutorsTable {
   }
 
   #createRow() {
-    const row = blankRow("name", "", "", "", "meter recent", "meter mean", ...Array(10).fill("number"));
+    const row = blankRow("name", "", "", "", "meter recent", "meter mean", ...Array(14).fill("number"));
     row.cells[0].append(link("executor", this.#open));
     row.cells[3].append(el("span", { class: "badge" }));
     for (const cell of [...row.cells].slice(4, 7)) cell.toggleAttribute("data-loads");
@@ -95,7 +98,8 @@ export class ExecutorsTable {
 
   #updateRow(row, executor) {
     row.dataset.executor = executor.executor;
-    const [name, host, pool, status, recent, mean, load, shards, memory, heartbeat, restarts, ...traffic] = row.cells;
+    const [name, host, pool, status, recent, mean, load, shards, memory, heartbeat, restarts, ...rest] = row.cells;
+    const [traffic, requests] = [rest.slice(0, 5), rest.slice(5)];
     setText(name.firstChild, executor.executor);
     setText(host, executor.host || "–");
     setVisible(pool, this.hasPools);
@@ -117,6 +121,8 @@ export class ExecutorsTable {
     restarts.classList.toggle("bad", executor.restarts > 0);
     for (const cell of traffic) setVisible(cell, this.hasTraffic);
     showTraffic(traffic, executor.traffic, this.hasUnsavedHold);
+    for (const cell of requests) setVisible(cell, this.hasRequests);
+    showFigures(requests, executor.requests);
   }
 }
 

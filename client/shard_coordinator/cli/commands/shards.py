@@ -13,7 +13,7 @@ import msgspec
 from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
 from shard_coordinator.admin.shard_list import each_shard, page_size
-from shard_coordinator.cli import failed_stops, field_orders, job_tables, output
+from shard_coordinator.cli import failed_stops, field_orders, job_tables, output, request_tables
 from shard_coordinator.cli.console import print_data, print_status
 from shard_coordinator.cli.prompts import confirm, yes_option
 from shard_coordinator.cli.session import Session, command
@@ -49,6 +49,9 @@ LOOKUPS: Final = output.TableLayout(
     "keys", "shard", tuple(map(output.field_column, ("key", "shard", "state", "executor")))
 )
 STDIN_BYTES_MAX: Final = 1 << 20  # the node's limit for a list of keys
+_NO_FIGURES: Final = (
+    "a shard has figures only while it is among the slowest or most failing of its executor"
+)
 _ERRORS_MAX: Final = 10
 _VARIANTS_MAX: Final = 3  # errors with one pattern that are listed apart, as on the dashboard
 
@@ -92,8 +95,8 @@ def _resolve_key(key: str | None, key_option: str | None) -> str:
 )
 @click.option(
     "--sort",
-    type=click.Choice(["key", "load"], case_sensitive=False),
-    help="Sort by key, or heaviest first.",
+    type=click.Choice(["key", "load", "latency", "errors"], case_sensitive=False),
+    help="Sort by key, or put the heaviest, slowest or most failing first.",
 )
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Maximum number of shards.")
 @click.option("--page", help="Continue from the `next_page` value of an earlier -o json response.")
@@ -133,6 +136,11 @@ async def list_(
         return
     shards = each_shard(read, itemgetter("key"), sort=sort, limit=limit, page=page)
     rows = [row async for row in shards]
+    if sort in ("latency", "errors"):
+        session.print_list(msgspec.json.encode({"shards": rows}), output.SHARD_REQUESTS)
+        if not all(row.get("requests") for row in rows):
+            print_status(_NO_FIGURES)
+        return
     if sort != "load":
         rows.sort(key=lambda row: _natural_order(row["key"]))
     groups = _group_by_error(rows) if health == "failing" and session.is_table else []
@@ -189,8 +197,11 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
     if "then" in shard_view:
         print_data(output.align_columns([["THEN", shard_view["then"]["told"]]]) + "\n")
     body = msgspec.json.encode(_reworded(shard_view))
-    hidden = (*_EXPLANATION_FIELDS, "jobs")
+    hidden = (*_EXPLANATION_FIELDS, "jobs", "requests", "executor_requests")
     session.print_item(body, "key", without=hidden, first=field_orders.SHARD)
+    if of_executor := shard_view.get("executor_requests"):
+        lines = request_tables.comparison(shard_view["requests"], of_executor)
+        print_data("\n" + output.align_columns(lines))
     if "jobs" in shard_view:
         session.print_list(body, job_tables.JOBS_OF_SHARD, before="\n")
     if "why_here" in shard_view:

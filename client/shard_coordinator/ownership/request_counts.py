@@ -1,0 +1,138 @@
+"""Counts an executor's requests, errors and durations, by method and by shard.
+
+The counts of shards are kept in two generations, and the older one is dropped when a third begins.
+Figures thus cover one to two generations, and an error is gone after that. A moving average would
+never forget it, and a finer window would make each request or each report more expensive.
+"""
+
+import heapq
+import statistics
+from collections.abc import Callable, Container, Iterable
+from typing import Final
+
+from msgspec.structs import replace
+
+from shard_coordinator._support.user_code.redaction import redacted
+from shard_coordinator.wire.requests import RecentRequests, RequestsReport, RequestTotals
+
+GENERATION_S: Final = 40.0
+LISTED_MAX: Final = 10  # of the slowest shards, and as many of the most failing
+METHODS_MAX: Final = 31
+OTHER_METHOD: Final = "other"  # stands for those beyond that limit
+_METHOD_CHARS_MAX: Final = 128
+_SHARDS_PER_S: Final = 1_000  # reading them for reports then takes about 0.2 % of the time
+_REUSE_MAX_S: Final = 10.0
+
+
+class _Counts:
+    """Some requests that have ended."""
+
+    __slots__ = ("count", "error", "errors", "max_s", "timed", "total_s")
+
+    def __init__(self) -> None:
+        self.count = self.errors = self.timed = 0
+        self.total_s = self.max_s = 0.0
+        self.error = ""
+
+    @classmethod
+    def sum_of(cls, parts: Iterable[_Counts]) -> _Counts:
+        total = cls()
+        for part in parts:
+            total.count += part.count
+            total.errors += part.errors
+            total.timed += part.timed
+            total.total_s += part.total_s
+            total.max_s = max(total.max_s, part.max_s)
+            total.error = part.error or total.error
+        return total
+
+
+class RequestCounts:
+    """The requests of one executor. Any thread may call `record`, which takes no lock."""
+
+    def __init__(self, clock: Callable[[], float]) -> None:
+        self._clock: Final = clock
+        self._methods: Final[dict[str, _Counts]] = {}
+        self._newer: dict[str, _Counts] = {}  # by key
+        self._older: dict[str, _Counts] = {}
+        self._older_since = self._newer_since = clock()
+        self._recent: RequestsReport | None = None
+        self._reuse_until = 0.0
+
+    def record(self, key: str, method: str, duration_s: float | None, error: str = "") -> None:
+        """Count a request that has ended. A long poll, a stream or a socket has no duration."""
+        of_shard = self._newer.get(key) or self._add_shard(key)
+        of_method = self._methods.get(method) or self._add_method(method)
+        of_shard.count += 1
+        of_method.count += 1
+        if duration_s is not None:
+            of_shard.timed += 1
+            of_shard.total_s += duration_s
+            of_method.timed += 1
+            of_method.total_s += duration_s
+            if duration_s > of_shard.max_s:  # noqa: PLR1730 - `max` takes twice as long
+                of_shard.max_s = duration_s
+        if error:
+            of_shard.errors += 1
+            of_method.errors += 1
+            of_shard.error = error
+
+    def _add_shard(self, key: str) -> _Counts:
+        return self._newer.setdefault(key, _Counts())
+
+    def _add_method(self, method: str) -> _Counts:
+        has_room = len(self._methods) < METHODS_MAX and len(method) <= _METHOD_CHARS_MAX
+        is_listed = has_room and method and method.isprintable()
+        return self._methods.setdefault(method if is_listed else OTHER_METHOD, _Counts())
+
+    def report(self, held: Container[str]) -> RequestsReport | None:
+        """Describe the requests, and list only `held` shards. None before the first request.
+
+        Call this for every heartbeat, because it also ends the generations.
+        """
+        now = self._clock()
+        self._end_generation(now)
+        if not self._methods:
+            return None
+        if self._recent is None or now >= self._reuse_until:
+            self._recent = self._read_recent(held, now)
+            shards = len(self._newer) + len(self._older)
+            self._reuse_until = now + min(shards / _SHARDS_PER_S, _REUSE_MAX_S)
+        methods = {
+            name: RequestTotals(one.count, one.errors, one.timed, round(one.total_s, 6))
+            for name, one in self._methods.copy().items()
+        }
+        return replace(self._recent, methods=methods)
+
+    def _end_generation(self, now: float) -> None:
+        if now - self._newer_since < GENERATION_S:
+            return
+        self._older, self._older_since = self._newer, self._newer_since
+        self._newer, self._newer_since = {}, now
+        if now - self._older_since > 2 * GENERATION_S:  # the process was frozen
+            self._older, self._older_since = {}, now
+
+    def _read_recent(self, held: Container[str], now: float) -> RequestsReport:
+        by_key = self._older.copy()
+        for key, newer in self._newer.copy().items():
+            by_key[key] = _Counts.sum_of((by_key[key], newer)) if key in by_key else newer
+        means = {key: one.total_s / one.timed for key, one in by_key.items() if one.timed}
+        errors = {key: one.errors for key, one in by_key.items() if one.errors}
+        listed = [
+            key
+            for figures in (means, errors)
+            for key in heapq.nlargest(
+                LISTED_MAX, filter(held.__contains__, figures), figures.__getitem__
+            )
+        ]
+        return RequestsReport(
+            window_s=round(now - self._older_since, 3),
+            recent=replace(_described(_Counts.sum_of(by_key.values())), error=""),
+            median_shard_s=round(statistics.median_low(means.values()), 6) if means else None,
+            shards={key: _described(by_key[key]) for key in listed},
+        )
+
+
+def _described(counts: _Counts) -> RecentRequests:
+    total_s, max_s, error = round(counts.total_s, 6), round(counts.max_s, 6), redacted(counts.error)
+    return RecentRequests(counts.count, counts.errors, counts.timed, total_s, max_s, error)
