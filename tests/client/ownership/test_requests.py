@@ -1,0 +1,295 @@
+"""A request that has done something is never repeated, and one that has not is.
+
+`LocalCluster` is a real node on virtual time. Each test sends one request for the key "k" through
+each way into a handler.
+"""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from shard_coordinator import (
+    Executor,
+    Misdirected,
+    OutcomeUnknown,
+    Stored,
+    Switchboard,
+    TimedOut,
+)
+from shard_coordinator.testing import LocalCluster
+
+pytestmark = pytest.mark.usefixtures("virtual_time")
+
+WAYS = ["own server", "serving", "call", "receive", "call_many"]
+each_way = pytest.mark.parametrize("way", WAYS)
+
+
+class Service:
+    def __init__(self, cluster, router):
+        self.cluster, self.router, self.rows, self.runs = cluster, router, {}, 0
+        self.store = Stored(self._load, self._save, delete=self._delete)
+        self.executor = Executor(
+            cluster.endpoints, namespace="test", name="a", address="a", state=self.store
+        )
+        self.board = Switchboard(self.executor, router)
+
+    async def _load(self, _shard, key):
+        return list(self.rows.get(key, []))
+
+    async def _save(self, _shard, key, value):
+        self.rows[key] = value
+
+    async def _delete(self, _shard, key):
+        self.rows.pop(key, None)
+
+    async def send(self, way, handle):
+        """Return "delivered" or "unknown"."""
+
+        async def here(shard, _items=None):
+            self.runs += 1
+            await handle(shard)
+
+        async def serve(_owner):
+            if way == "serving":
+                async with self.board.serving("k") as shard:
+                    return await here(shard)
+            if (shard := self.executor.owned("k")) is None:
+                raise Misdirected("k")
+            with shard.in_use():
+                return await here(shard)
+
+        def post(_address, batch):
+            return self.executor.receive(batch, here)
+
+        if way == "receive":
+            result = await self.router.call_many({"k": 1}, post)
+        elif way == "call_many":
+            result = await self.board.call_many({"k": 1}, here, post)
+        else:
+            call = self.board.call("k", here, serve) if way == "call" else None
+            try:
+                await (call or self.router.call("k", serve))
+            except OutcomeUnknown:
+                return "unknown"
+            return "delivered"
+        assert not result.timed_out
+        return "delivered" if result.delivered else "unknown"
+
+
+@pytest.fixture
+async def service():
+    async with LocalCluster() as cluster, cluster.router() as router:
+        service = Service(cluster, router)
+        async with service.executor:
+            yield service
+
+
+async def in_a_block(_service, shard):
+    with shard.in_use():
+        pass
+
+
+async def in_a_use(service, shard):
+    async with service.store.use(shard) as stored:
+        stored.value.append("tea")
+        await stored.save()
+
+
+async def on_the_state(service, shard):
+    service.executor.state(shard)
+
+
+async def on_the_held_value(service, shard):
+    service.store.held(shard)
+
+
+async def in_a_failed_block(_service, shard):
+    with contextlib.suppress(OSError), shard.in_use():
+        raise OSError
+
+
+async def in_another_request(service, _shard):
+    await service.router.call("k", lambda _: asyncio.sleep(0))
+
+
+async def in_a_local_request(service, _shard):
+    await service.board.call("k", lambda _: asyncio.sleep(0), None)
+
+
+STEPS = [in_a_block, on_the_state, on_the_held_value, in_a_failed_block]
+
+
+@pytest.mark.parametrize(
+    ("way", "step"),
+    [(way, in_a_use) for way in WAYS]
+    + [("receive", step) for step in (*STEPS, in_another_request, in_a_local_request)],
+)
+async def test_a_refusal_after_a_step_is_not_repeated(service, way, step):
+    async def handle(shard):
+        await step(service, shard)
+        if service.runs == 1:
+            service.cluster.block(12)  # the lease ends
+        await in_a_block(service, shard)
+
+    assert (await service.send(way, handle), service.runs) == ("unknown", 1)
+
+
+@each_way
+async def test_a_refusal_before_any_step_is_repeated(service, way):
+    async def handle(shard):
+        if service.runs == 1:
+            service.cluster.block(12)
+        await in_a_use(service, shard)
+
+    if way == "call":  # whose own time is shorter than that pause
+        service.board.call = lambda *args: Switchboard.call(service.board, *args, timeout_s=60)
+    assert (await service.send(way, handle), service.runs) == ("delivered", 2)
+    assert service.rows == {"k": ["tea"]}
+
+
+@each_way
+async def test_a_checkout_is_not_repeated_if_the_deleted_cart_refuses_the_next_item(service, way):
+    async def handle(shard):
+        async with service.store.use(shard) as cart:
+            await cart.delete()
+            cart.value.append("milk")
+
+    assert (await service.send(way, handle), service.runs) == ("unknown", 1)
+
+
+@each_way
+async def test_the_programs_own_rejection_is_repeated_even_after_a_step(service, way):
+    async def handle(shard):
+        await in_a_block(service, shard)
+        if service.runs == 1:
+            raise Misdirected("k")
+
+    assert (await service.send(way, handle), service.runs) == ("delivered", 2)
+
+
+async def test_a_local_call_that_is_always_rejected_backs_off_and_times_out(service):
+    async def handle(_shard):
+        assert service.runs < 100
+        raise Misdirected("k")
+
+    with pytest.raises(TimedOut, match="rejected the request"):
+        await service.send("call", handle)
+
+
+@each_way
+@pytest.mark.parametrize("blocks", [1, 4])
+async def test_a_request_ends_its_blocks_although_its_shard_finishes(service, way, blocks):
+    async def handle(shard):
+        shard.finish()
+        for _ in range(blocks):
+            await asyncio.sleep(0.5)
+            await in_a_block(service, shard)
+        await in_a_use(service, shard)
+
+    assert (await service.send(way, handle), service.runs) == ("delivered", 1)
+
+
+@pytest.mark.parametrize(
+    ("way", "item_s", "count"), [("call", 0, 4), ("call", 0.6, 2), ("receive", 0.3, 10)]
+)
+async def test_a_loop_is_refused_between_its_blocks_unless_it_handles_a_batch(
+    service, caplog, way, item_s, count
+):
+    items, outcome = [], "delivered" if count == 10 else "unknown"
+
+    async def handle(shard):
+        shard.finish()
+        for item in range(10):
+            with shard.in_use():
+                await asyncio.sleep(item_s)
+                items.append(item)
+
+    assert (await service.send(way, handle), len(items)) == (outcome, count)
+    assert ("work_interrupted_by_shard_stop" in caplog.text) is (outcome == "unknown")
+
+
+async def test_a_handler_of_a_batch_cannot_end_the_process(service):
+    async def handle(_shard):
+        raise SystemExit(1)
+
+    assert await service.send("receive", handle) == "unknown"
+
+
+@contextlib.asynccontextmanager
+async def task_that_sends(send):
+    """Run `send(board)` in the task of the shard "feed", beside the shard "k"."""
+    async with LocalCluster() as cluster, cluster.router() as router:
+        executor = Executor(cluster.endpoints, namespace="test", name="a", address="a")
+
+        @executor.task
+        async def run(shard):
+            if shard.key == "feed":
+                await send(Switchboard(executor, router))
+            await asyncio.Future()
+
+        async with executor:
+            await cluster.declare("k", "feed")
+            yield cluster
+
+
+@pytest.mark.parametrize("is_batch", [False, True])
+async def test_a_senders_stop_does_not_cut_a_local_handler(is_batch):
+    steps = []
+
+    async def handle(_shard, _items=None):
+        steps.append("reserved")
+        await asyncio.sleep(3)
+        steps.append("booked")
+
+    def send(board):
+        return (
+            board.call_many({"k": 1}, handle, None) if is_batch else board.call("k", handle, None)
+        )
+
+    async with task_that_sends(send) as cluster:
+        await cluster.until(lambda: steps)
+        await cluster.operator().drain_shard("test", "feed", reason="test")
+        await cluster.advance(5)
+        assert steps == ["reserved", "booked"]
+
+
+async def test_a_tasks_own_timeout_ends_its_local_handler_first():
+    steps = []
+
+    async def handle(_shard):
+        try:
+            await asyncio.sleep(100)
+        finally:
+            await asyncio.sleep(0.1)
+            steps.append("handler ended")
+
+    async def send(board):
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(5):
+                await board.call("k", handle, None)
+        steps.append("timed out")
+
+    async with task_that_sends(send) as cluster:
+        await cluster.advance(10)
+        assert steps == ["handler ended", "timed out"]
+
+
+@pytest.mark.parametrize("outcome", [7, OSError("returned"), KeyError("k"), SystemExit(1)])
+async def test_a_task_gets_the_outcome_of_its_local_handler(outcome):
+    seen, is_raised = [], isinstance(outcome, KeyError | SystemExit)
+
+    async def handle(_shard):
+        if is_raised:
+            raise outcome
+        return outcome
+
+    async def send(board):
+        try:
+            seen.append((await board.call("k", handle, None), False))
+        except (KeyError, SystemExit) as error:
+            seen.append((error, True))
+
+    async with task_that_sends(send) as cluster:
+        await cluster.until(lambda: seen)
+    assert seen == [(outcome, is_raised)]
