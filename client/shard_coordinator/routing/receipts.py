@@ -46,8 +46,8 @@ class RunningShards(Protocol):
     def owned(self, key: str) -> Shard | None:
         """Return the shard if it takes requests."""
 
-    def has_started(self, key: str) -> bool:
-        """Whether the shard has started here, and has not finished stopping."""
+    def may_arrive(self, key: str) -> bool:
+        """Whether a request should wait for a shard that takes none at present."""
 
 
 async def wait_until_owned(
@@ -142,7 +142,7 @@ class Receiver:
         shards = self._shards
         return shards.owned(key) or await wait_until_owned(
             partial(shards.owned, key),
-            lambda: not shards.has_started(key),
+            partial(shards.may_arrive, key),
             partial(wait_for_change, key, [shards.starts]),
             deadline,
             lease_now_s,
