@@ -6,7 +6,7 @@ import itertools
 import random
 from collections.abc import Callable, Mapping
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from shard_coordinator._support import clock
 from shard_coordinator._support.contexts import shared_context
@@ -21,6 +21,7 @@ from shard_coordinator.network import transport
 from shard_coordinator.routing.router import Router
 from shard_coordinator.testing import kills
 from shard_coordinator.testing.virtual_time import VirtualTime
+from shard_coordinator.testing.wakes import idle_timeout_s, is_about_to_sleep, wake_in_ms
 from shard_coordinator.testing.wire import Wire, WireTransport
 
 if TYPE_CHECKING:
@@ -148,6 +149,15 @@ class LocalCluster:
         """Return the event loop's time in seconds."""
         return asyncio.get_running_loop().time() if self._time is None else self._time.now()
 
+    def time(self) -> float:
+        """Return the coordinator's Unix time, which jobs and wakes follow.
+
+        Give it to the code under test in place of `time.time`. It includes skipped time.
+        """
+        if self._clock is None:
+            raise RuntimeError(_NOT_STARTED)
+        return float(self._clock.wall_ms() / 1000)
+
     async def advance(self, seconds: float) -> None:
         """Advance virtual time, running everything that becomes due."""
         await self.begin()
@@ -157,7 +167,8 @@ class LocalCluster:
         """Advance the clock that scheduled jobs follow, and run them as they become due.
 
         Unlike `advance`, it skips the time between runs, so that a week passes quickly. Leases and
-        the event loop's timers do not see the skipped time.
+        the event loop's timers do not see the skipped time. In a program with wakes, it first waits
+        for the idle shards to end, and wakes each key at its time.
         """
         await self.begin()
         ends_ms, step_s = self._clock.wall_ms() + round(seconds * 1000), SETTLE_S
@@ -171,6 +182,27 @@ class LocalCluster:
         finally:
             virtual_time.give_back()
 
+    async def advance_to_wake(self, *, namespace: str | None = None) -> None:
+        """Wait until a key is asleep, skip to the earliest wake as `run_jobs` does, and start it.
+
+        Raises AssertionError if no key falls asleep within the idle timeout and a minute.
+        """
+        await self.begin()
+        name, node = self._name(namespace), cast("InProcessNode", self._node)
+        wakes, idle_s = node.state.namespaces[name].wakes, idle_timeout_s(self._executors())
+
+        def a_key_is_asleep() -> bool:
+            return bool(wakes.asleep)
+
+        await self.until(a_key_is_asleep, within_s=idle_s + UNTIL_S)
+        at_ms = wakes.next_ms or 0
+        await self.run_jobs(max(0, at_ms - self._clock.wall_ms()) / 1000)
+        await self.until(lambda: not wakes.due(at_ms, 1))
+        await self.settle()
+
+    def _executors(self) -> list[Executor]:
+        return [one for one, endpoints in simulated_executors.items() if self.url in endpoints]
+
     def _skip_idle_time(self, limit_ms: int) -> bool:
         schedulers = schedulers_of(self.url)
         namespaces = {} if self._node is None else self._node.state.namespaces
@@ -180,8 +212,15 @@ class LocalCluster:
             started = sum(one.shard_count for one in schedulers if one.namespace == name)
             if state.in_flight or started != owned + state.unassigned_count:
                 return False
-        idle_ms = int(min([limit_ms, *(scheduler.idle_ms() for scheduler in schedulers)]))
+        now_ms = self._clock.wall_ms()
+        limits_ms = [limit_ms, *(scheduler.idle_ms() for scheduler in schedulers)]
+        limits_ms += (wake_in_ms(state, now_ms) for state in namespaces.values())
+        idle_ms = int(min(limits_ms))
+        if any(is_about_to_sleep(one, namespaces, idle_ms / 1000) for one in self._executors()):
+            return False
         self._clock.skipped_ms += idle_ms
+        if idle_ms and self._node is not None:
+            self._node.follow_clock()
         for scheduler in schedulers:
             scheduler.skip(idle_ms)
         return idle_ms > 0
@@ -352,7 +391,7 @@ class LocalCluster:
         succeed. A new executor may take the same name.
         """
         name = self._name(namespace)
-        running = [one for one, endpoints in simulated_executors.items() if self.url in endpoints]
+        running = self._executors()
         named = [one for one in running if (one._profile.namespace, one.name) == (name, executor)]  # noqa: SLF001 - part of the kit
         if not named:
             raise LookupError(f"no executor {executor!r} of {name!r} runs with these `endpoints`")

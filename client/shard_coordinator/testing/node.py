@@ -196,6 +196,12 @@ class InProcessNode:
         protocol: asyncio.Protocol = server()
         return protocol
 
+    def follow_clock(self) -> None:
+        """Let the leader see a step of the wall clock at once, if a key may be due."""
+        for name, namespace in self.state.namespaces.items():
+            if namespace.wakes.asleep:
+                self._leader.wake(name)
+
     async def close_window(self, namespace: str) -> None:
         """End the claim window early. A new test namespace has no previous owners."""
         revision = self.state.namespaces[namespace].info.created_revision

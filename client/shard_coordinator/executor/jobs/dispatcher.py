@@ -39,10 +39,12 @@ class Dispatcher:
         load: JobLoad,
         pacer: Pacer,
         recorder: LoadRecorder | None,
+        on_begin: Callable[[Shard], object],
     ) -> None:
         self._tenants, self._queue, self._records = tenants, queue, records
         self._results, self._load = results, load
         self._pacer, self._recorder = pacer, recorder
+        self._on_begin: Final = on_begin
         self._threads: Final = ReusedThreads()
         self._running: Final[dict[ShardJob, Attempt]] = {}
         self._with_slot: Final[set[ShardJob]] = set()  # all but those whose save is overdue
@@ -114,6 +116,7 @@ class Dispatcher:
         zone = UTC if job.schedule is None else job.schedule.zone
         attempt = Attempt(definition, shard, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
         self._results.record_begin(job, attempt)
+        self._on_begin(shard)
         on_end = partial(self._results.record_end, job, attempt)
         self._start(job, attempt, partial(self._fail, job), on_end)
 

@@ -318,7 +318,7 @@ class RetirementReporter:
             if kept is None:
                 shard.activity.reopen()
             elif shard.key in kept:
-                self._runner.ends.note_kept(shard)
+                self._runner.ends.withdraw_report(shard)
                 shard.activity.touch()  # report it again after another TTL
                 shard.activity.reopen()
         if kept is None:

@@ -53,8 +53,8 @@ class IdleEnds:
         """Note that these closed shards are about to be reported."""
         self._reported_at.update(dict.fromkeys(shards, self._clock()))
 
-    def note_kept(self, shard: Shard) -> None:
-        """Note that the coordinator does not end the shard."""
+    def withdraw_report(self, shard: Shard) -> None:
+        """Never confirm the shard's last report: it was refused, or a job has run since."""
         self._reported_at.pop(shard, None)
 
     def note_release(self, shard: Shard) -> None:
@@ -67,7 +67,7 @@ class IdleEnds:
         activity = shard.activity
         if not activity.close_if_no_work() or activity.blocks.awaits_retry:
             return
-        if self._clock() - reported_at < activity.timeout_idle_s:
+        if activity.asked_at < reported_at:
             wake_at = {source: self._wake_at(shard, source) for source in self.wakes.sources}
             self._answers[shard] = _Answer(wake_at, self.wakes.used_ms(shard))
             self.on_end(shard)

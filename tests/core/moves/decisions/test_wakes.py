@@ -1,0 +1,46 @@
+"""The leader wakes the keys that are due, at a pace that leaves room for callers' new keys."""
+
+from coordinator.core.model.policy import Policy
+from coordinator.core.model.types import NamespaceKind
+from coordinator.core.model.wakes import Wake
+from coordinator.core.moves.decisions import wakes
+from coordinator.core.tracking.soft_state import SoftState
+from tests.core import command_builders as cmd
+from tests.core.builders import apply_ok, namespace_of, state_with
+
+DUE_MS = 5_000
+
+
+def sleeping(count, *, executors=2, max_shards=10_000):
+    policy = Policy(max_shards=max_shards)
+    state = state_with(executors=executors, shards=0, policy=policy, kind=NamespaceKind.OPEN)
+    namespace = namespace_of(state)
+    namespace.load_wakes((f"k{number}", Wake(DUE_MS + number // 500)) for number in range(count))
+    return state, namespace, SoftState(namespace, 0.0)
+
+
+def woken(state, soft, now, at_ms=DUE_MS):
+    planned = wakes.plan_wakes(namespace_of(state), soft, now, at_ms)
+    return sum(apply_ok(state, command).count for command in planned)
+
+
+def test_a_key_wakes_at_its_time_and_not_before():
+    state, namespace, soft = sleeping(1)
+    assert wakes.next_key_wake(namespace, soft, 1.0, DUE_MS - 2_000) == 3.0
+    assert (woken(state, soft, 2.999, DUE_MS - 1), woken(state, soft, 3.0)) == (0, 1)
+    assert "k0" in namespace.temporary
+    assert wakes.next_key_wake(namespace, soft, 3.0, DUE_MS) is None
+
+
+def test_a_wave_slows_down_while_its_shards_wait_for_their_start():
+    state, _, soft = sleeping(1_000)
+    counts = [woken(state, soft, now) for now in (0.0, 0.1, wakes.INTERVAL_S)]
+    assert counts == [2 * wakes.STARTS_PER_EXECUTOR, 0, wakes.KEYS_MIN]
+
+
+def test_keys_stay_asleep_without_room_or_an_open_executor():
+    state, _, soft = sleeping(5, max_shards=2)
+    assert [woken(state, soft, now) for now in (0.0, 1.0)] == [2, 0]
+    state, _, soft = sleeping(5, executors=1)
+    apply_ok(state, cmd.cordon("e1"))
+    assert woken(state, soft, 0.0) == 0
