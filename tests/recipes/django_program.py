@@ -5,6 +5,7 @@ import contextlib
 import multiprocessing
 import queue
 import sys
+import time
 
 import django
 from asgiref.sync import sync_to_async
@@ -14,7 +15,17 @@ from django.db import Error, connection, transaction
 from django.utils import timezone
 
 from shard_coordinator import Stored
-from tests.recipes.programs import KEYS, new_barrier, new_executor, run_async_job, running, take
+from tests.recipes.programs import (
+    KEYS,
+    TIMEOUT_S,
+    deliver,
+    new_barrier,
+    new_executor,
+    run_async_job,
+    running,
+    switchboard,
+    take,
+)
 
 ZONES = dict(zip(KEYS, ["Europe/Paris", "Asia/Tokyo", "America/Lima"], strict=True))
 
@@ -160,6 +171,22 @@ def a_stores_functions_reconnect():
         take(loaded, 1)
         end_other_connections()
     assert saved() == ["a"]
+
+
+def the_threads_of_a_batch_close_their_connections():
+    used = []
+
+    def query(key):
+        save(key)
+        used.append(connection.connection)  # so that no garbage collection closes it
+
+    with switchboard() as board:
+        deliver(board, KEYS, query)
+    deadline = time.monotonic() + TIMEOUT_S
+    while not all(one.closed for one in used):
+        assert time.monotonic() < deadline
+        time.sleep(0.01)
+    assert saved() == KEYS
 
 
 if __name__ == "__main__":

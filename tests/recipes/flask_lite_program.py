@@ -13,7 +13,16 @@ from flask import Flask, g
 from flask_sqlalchemy_lite import SQLAlchemy
 from sqlalchemy import exc, orm, select
 
-from tests.recipes.programs import KEYS, new_barrier, new_executor, run_async_job, running, take
+from tests.recipes.programs import (
+    KEYS,
+    deliver,
+    new_barrier,
+    new_executor,
+    run_async_job,
+    running,
+    switchboard,
+    take,
+)
 
 app = Flask("shop")
 app.config["SQLALCHEMY_ENGINES"] = {
@@ -261,6 +270,18 @@ def a_dict_of_connections_is_not_shared_if_the_program_can_open_them():
     outer = get_db(None)
     with running("job", get_db) as results:
         assert len({outer, *results.values()}) == 4
+
+
+def the_handlers_of_a_batch_lose_no_row(end):
+    def add(key):
+        db.session.add(Entry(key=key))
+        if end != "nothing":
+            getattr(db.session, end)()
+
+    with switchboard() as board:
+        deliver(board, MANY, add)
+    db.session.commit()
+    assert saved().keys() == set(MANY)
 
 
 @app.cli.command("check")

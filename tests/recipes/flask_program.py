@@ -12,7 +12,16 @@ import click
 from flask import Flask, current_app, g
 from flask_sqlalchemy import SQLAlchemy
 
-from tests.recipes.programs import KEYS, new_barrier, new_executor, run_async_job, running, take
+from tests.recipes.programs import (
+    KEYS,
+    deliver,
+    new_barrier,
+    new_executor,
+    run_async_job,
+    running,
+    switchboard,
+    take,
+)
 
 app = Flask("shop")
 app.config["SQLALCHEMY_DATABASE_URI"] = "postgresql+psycopg2://"
@@ -264,6 +273,18 @@ def each_read_of_the_keys_has_a_new_session():
 
     with new_executor(tenants, keys_interval_s=1, on_start=str, on_stop=str):
         assert len({db.session(), *take(sessions, 2)}) == 3
+
+
+def the_handlers_of_a_batch_lose_no_row(end):
+    def add(key):
+        db.session.add(Entry(key=key))
+        if end != "nothing":
+            getattr(db.session, end)()
+
+    with switchboard() as board:
+        deliver(board, MANY, add)
+    db.session.commit()
+    assert saved().keys() == set(MANY)
 
 
 @app.cli.command("check")

@@ -63,3 +63,19 @@ def run_async_job(function, keys=KEYS, **options):
 
     with executor:
         return dict(take(results, len(keys)))
+
+
+@contextlib.contextmanager
+def switchboard():
+    """Yield one whose process owns every key."""
+    namespace = f"n{uuid.uuid4().hex}"
+    executor = blocking.Executor(namespace=namespace, address="a", on_start=str, on_stop=str)
+    with executor, blocking.Router(namespace=namespace) as router:
+        yield blocking.Switchboard(executor, router)
+
+
+def deliver(board, keys, handle):
+    """Call `handle(key)` for each key, in batches of one."""
+    items, options = dict.fromkeys(keys), {"batch_size": 1, "timeout_s": TIMEOUT_S}
+    result = board.call_many(items, lambda shard, _: handle(shard.key), None, **options)
+    assert result.delivered == set(keys), result

@@ -74,6 +74,7 @@ def test_flask(run, versions, check):
         "more_tasks_than_connections_can_read",
         "a_waiting_task_keeps_a_transaction_that_it_needs",
         "a_change_to_an_object_of_the_command_is_reported",
+        *(f"the_handlers_of_a_batch_lose_no_row {end}" for end in ("nothing", "flush", "commit")),
         "runs_in_one_slot_leave_the_session_of_the_command_alone",
     ],
 )
@@ -86,6 +87,7 @@ def test_flask_sqlalchemy_3(run, versions, check):
     [
         *(f"tenants_have_own_transactions {kind}" for kind in KINDS),
         *(f"a_stop_saves_what_its_start_has_loaded {kind}" for kind in WITH_STOP),
+        *(f"the_handlers_of_a_batch_lose_no_row {end}" for end in ("nothing", "flush", "commit")),
         "named_sessions_are_separate_too",
         "more_tasks_than_connections_can_sleep",
         "a_check_ends_only_a_read_that_the_command_would_have_shared",
@@ -119,6 +121,7 @@ def test_flask_sqlalchemy_lite(run, check):
         "a_generators_stop_reconnects",
         "generators_in_one_thread_have_own_transactions",
         "a_stores_functions_reconnect",
+        "the_threads_of_a_batch_close_their_connections",
     ],
 )
 def test_django(run, versions, check):

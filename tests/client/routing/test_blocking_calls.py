@@ -3,6 +3,8 @@
 import asyncio
 import contextlib
 import contextvars
+import subprocess
+import sys
 import threading
 
 import pytest
@@ -112,5 +114,37 @@ async def test_an_async_handler_does_not_count_as_delivery(run_in_thread):
     def check(_router, executors):
         (entry,) = executors["a"].receive({"a": 0}, lambda _shard, _items: asyncio.sleep(0))
         assert "not an `async def`" in entry["error"]
+
+    await run_in_thread(check)
+
+
+async def test_an_exit_in_a_batch_ends_only_that_batch(run_in_thread):
+    def check(router, executors):
+        switchboard = blocking.Switchboard(executors["a"], router)
+        result = switchboard.call_many({"a": 0}, lambda *_: sys.exit("bad input"), None)
+        assert "SystemExit" in str(result.unknown["a"])
+        assert switchboard.call_many({"a": 0}, print, None).delivered == {"a"}
+
+    await run_in_thread(check)
+
+
+SENDS_AFTER_THE_MAIN_THREAD = """
+import sys, threading
+from shard_coordinator import blocking
+
+def consume():
+    with blocking.Router(sys.argv[2:], namespace=sys.argv[1]) as router:
+        threading.main_thread().join()
+        print(router.call_many({"a": 0}, lambda _address, batch: list(batch)).delivered)
+
+threading.Thread(target=consume).start()
+"""
+
+
+@pytest.mark.heavy
+async def test_batches_are_sent_after_the_main_thread_has_ended(run_in_thread, cluster, namespace):
+    def check(_router, _executors):
+        command = [sys.executable, "-c", SENDS_AFTER_THE_MAIN_THREAD, namespace, *cluster.endpoints]
+        assert subprocess.check_output(command, text=True, timeout=PATIENCE_S) == "{'a'}\n"
 
     await run_in_thread(check)
