@@ -225,12 +225,7 @@ def contained(scene, record):
     return "it never runs again" if is_retried and len(record.pieces) < 2 else HOLDS
 
 
-def _has_own_context(scene):
-    is_callers = scene.role in ("helper", "sender") or scene.program.is_called_by_a_shard
-    return scene.body == "context" and not is_callers
-
-
-@promise(_has_own_context)
+@promise(lambda scene: scene.body == "context")
 def context(_scene, record):
     """A context variable that it sets for one shard is not seen by another."""
     has_leak = any(piece.inherited not in (None, piece.key) for piece in record.pieces)

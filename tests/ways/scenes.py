@@ -73,13 +73,14 @@ class Scene:
         return self.length_s < self.limit_s or (self.is_work and not self.stop.has_limit)
 
 
-def _is_possible(scene):
-    """Whether the scene has what its stop and its body need."""
-    program, is_plain = scene.program, scene.way.is_plain
+def _is_stop_possible(scene):
     if scene.stop.name == "state fails":
         return scene.setup.has_generator and scene.changes_state
-    if scene.stop.name == "sender moves":
-        return program.is_called_by_a_shard
+    return scene.stop.name != "sender moves" or scene.program.is_called_by_a_shard
+
+
+def _is_body_possible(scene):
+    program, is_plain = scene.program, scene.way.is_plain
     match scene.body:
         case "late_use":
             return scene.setup.has_store and not is_plain
@@ -93,6 +94,8 @@ def _is_possible(scene):
             return scene.changes_state
         case "cpu":
             return scene.role not in ("sender", "helper")
+        case "context":  # the others run in their caller's context, or for no shard
+            return scene.role not in ("sender", "helper") and not program.is_called_by_a_shard
         case "wrapped" | "django" | "flask":
             return is_plain and not program.is_in_own_thread
     return True
@@ -104,7 +107,8 @@ def _all_scenes():
             for stop in STOPS:
                 for body in way.program.bodies_under(stop):
                     scene = Scene(way, setup, stop, body)
-                    if _is_possible(scene) and way.program.allows(scene):
+                    is_possible = _is_stop_possible(scene) and _is_body_possible(scene)
+                    if is_possible and way.program.allows(scene):
                         yield scene
 
 
