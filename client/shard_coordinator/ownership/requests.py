@@ -76,9 +76,6 @@ class Request(Work):
             raise refusal(f"shard {self.shard.key!r} has just stopped")
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        if error is None and isinstance(self.use, _Handler):
-            for outer in self.around:
-                outer.has_step = True
         is_refused_halfway = error is not None and self._is_refused_halfway(error)
         super().__exit__(kind, error, trace)
         if is_refused_halfway:
@@ -94,7 +91,10 @@ class _Handler(Block):
         return self.is_whole or super().admits_late(block, is_looping=is_looping)
 
     def end_in(self, activity: Activity, error: BaseException | None) -> None:
-        if isinstance(error, asyncio.CancelledError) and activity.is_wanted:
+        if error is None:
+            for outer in self._around:
+                outer.has_step = True
+        elif isinstance(error, asyncio.CancelledError) and activity.is_wanted:
             activity.stop_record.note_doubt("a request was cancelled by its caller")
         super().end_in(activity, error)
 

@@ -19,7 +19,7 @@ from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.participants import Participants
 from shard_coordinator.ownership.requests import Request
-from shard_coordinator.ownership.work import STATE_USE, Work, open_work, refusal
+from shard_coordinator.ownership.work import STATE_USE, Work, has_entry, open_work, refusal
 
 # The largest load that the API accepts.
 LOAD_MAX: Final = 1e12
@@ -294,9 +294,11 @@ class Shard:
         )
         if is_last_change:  # but a request that the scope has claimed remains work
             block.is_held = block.may_last or block.is_in_thread
-        is_request = current_run.get() is None and not (around and any(w.is_entry for w in around))
+        is_request = current_run.get() is None and not (around and has_entry(around))
         with Request(self, block, around) if is_request else Work(activity, block, around):
-            if self._admits(block) or is_last_change or self._admits_late(block, around):
+            # A pause does not apply, because a request that was admitted may begin a block.
+            is_open = not activity.is_stopping if scope is None else self._task_admits(scope, block)
+            if (is_open and self._is_owned()) or is_last_change or self._admits_late(block, around):
                 if (notify := on_job.get()) is not None:
                     notify(self, block)
                 try:
@@ -304,19 +306,16 @@ class Shard:
                 except BaseException as error:
                     _note_end(block, activity, around, error)
                     raise
-                _note_end(block, activity, around, None)
+                if around or scope is not None:
+                    _note_end(block, activity, around, None)
                 return
         self._refuse(block)
 
-    def _admits(self, block: Block) -> bool:
-        if (scope := block.scope) is None:
-            # A pause does not apply, because a request that was admitted may begin a block.
-            return not self.activity.is_stopping and self._is_owned()
-        if not scope.admits(block):
-            return False
-        if block.is_in_thread:
+    def _task_admits(self, scope: ShardTaskScope, block: Block) -> bool:
+        is_admitted = scope.admits(block)
+        if is_admitted and block.is_in_thread:
             thread_gate.wait(lambda: not self._is_owned())  # admitted, so a move waits for it
-        return self._is_owned()
+        return is_admitted
 
     def _admits_late(self, block: Block, around: tuple[Work, ...]) -> bool:
         return self.may_save() and any(work.admits(block) for work in around)

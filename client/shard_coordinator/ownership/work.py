@@ -39,9 +39,14 @@ and a task can outlive the work that has started it. Read it with `open_work`.""
 def open_work() -> tuple[Work, ...]:
     """Return the work around the running code, of any shard, the outermost first."""
     around = running_work.get()
-    if not around or (len(around) == 1 and around[0].use is None):  # the usual cases
-        return ()
+    if len(around) == 1:  # the usual case
+        return () if around[0].use is None else around
     return tuple([work for work in around if work.use is not None])
+
+
+def has_entry(around: tuple[Work, ...]) -> bool:
+    """Whether any of this work `is_entry`. A block outside all such work is a server's request."""
+    return around[0].is_entry or any(work.is_entry for work in around)
 
 
 def running_job() -> Use | None:
@@ -79,7 +84,7 @@ class Work:
     __slots__ = ("_blocks_ended", "_blocks_s", "activity", "around", "has_step", "inner", "use")
 
     is_entry = False
-    """Whether the kit has called this code. A block outside all such work is a server's request."""
+    """Whether it is a request, a job or a task's thread, and not just a block."""
 
     def __init__(self, activity: Activity, use: Use, around: tuple[Work, ...]) -> None:
         self.activity: Final = activity
@@ -93,7 +98,7 @@ class Work:
 
     def claim(self) -> None:
         """Make the running code, and the tasks and threads that it starts, part of this work."""
-        running_work.set((*self.around, self))
+        running_work.set(self.around + (self,))  # noqa: RUF005 - faster, and each block does it
         for outer in self.around:
             if outer.inner is not None:
                 outer.inner.add(self)
