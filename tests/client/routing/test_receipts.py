@@ -55,6 +55,12 @@ async def test_a_stopping_shard_is_rejected_at_once(cluster, fleet):
     assert (await receive(fleet, "here"), cluster.now()) == ([], began_at)
 
 
+async def test_a_shard_that_has_just_left_is_rejected_at_once(cluster, fleet):
+    await cluster.move("here", "b")
+    began_at = cluster.now()
+    assert (await receive(fleet, "here"), cluster.now()) == ([], began_at)
+
+
 async def test_a_move_waits_for_a_handler(cluster, fleet):
     async def handle(shard, _items):
         await asyncio.sleep(2)

@@ -180,6 +180,12 @@ async def is_refused_its_save(shard):
             pass
 
 
+def is_refused_its_save_in_a_thread(shard):
+    shard.wait_for_stop()
+    with shard.in_use():
+        pass
+
+
 async def saves_in_time(shard):
     await shard.wanted_elsewhere()
     await asyncio.sleep(3)
@@ -198,6 +204,7 @@ async def is_refused_between_blocks(shard):
         (saves_after_a_caught_cancellation, False),
         (fails_to_save_in_a_child, False),
         (is_refused_its_save, False),
+        (is_refused_its_save_in_a_thread, False),
         (saves_in_time, True),
         (is_refused_between_blocks, True),
     ],
