@@ -1,7 +1,9 @@
 """What a forwarded request keeps of the server's scope, and of the middleware around ours."""
 
 import contextlib
+from datetime import date
 from types import SimpleNamespace
+from uuid import UUID
 
 import channels.auth
 import channels.sessions
@@ -117,6 +119,38 @@ async def serve_behind(workers, values, build_inner):
         return identify
 
     await serve_on_both(workers, build, "/k/x")
+
+
+async def test_tuples_sets_uuids_and_dates_reach_the_owner(workers: WebWorkers, caplog):
+    values = {
+        "state": {"denied": {"delete"}, "user": {"id": UUID(int=7)}},
+        "auth": ("read", "write"),
+        "path_params": {"day": date(2030, 1, 2), "team": "a"},
+    }
+
+    def read(scope):
+        state = {name: scope["state"][name] for name in values["state"]}
+        return repr([state, scope["auth"], sorted(scope["path_params"].items())])
+
+    await serve_behind(workers, values, lambda: responding_with(read))
+    assert await workers.get_json("/k/x", via="b") == read(values)
+    assert "scope_values_not_forwarded" not in caplog.text
+
+
+async def test_each_lost_name_is_logged_once(workers: WebWorkers, caplog):
+    values = {"state": {"denied": ["delete"]}}
+    await serve_behind(workers, values, lambda: responding_with(lambda _scope: None))
+    for added in (
+        {"state": {"denied": ["delete"] * 20_000}},
+        {"state": {"denied": range(1), "account": range(1)}},
+        {"path_params": {"team": range(1)}},
+        {"session": {"cart": ("tea",)}},
+    ):
+        values.update(added)
+        for _ in range(2):
+            await workers.get("/k/x", via="b")
+    logged = [line.split()[1] for line in caplog.messages if "values_not_forwarded" in line]
+    assert logged == ["names=denied", "names=account", "names=team", "names=session"]
 
 
 async def statuses(workers):

@@ -26,12 +26,11 @@ from shard_coordinator.asgi.base.slot_requests import SlotRequest
 from shard_coordinator.asgi.forwarding import (
     OwnerError,
     OwnerLostError,
-    changed_state,
     forward,
+    lost_names,
     portable_scope,
 )
 from shard_coordinator.asgi.keys import ClientLeftError
-from shard_coordinator.asgi.link.scope_identity import NOT_SENT
 from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
 from shard_coordinator.asgi.sessions.ids import SessionId
 from shard_coordinator.asgi.sessions.placement import Destination, Forward
@@ -44,6 +43,7 @@ from shard_coordinator.switchboard import wait_for_shard
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
 REQUESTS_WAITING_MAX: Final = 10_000
+_REPORTED_NAMES_MAX: Final = 1000
 _ATTEMPT_S: Final = 1.0  # how often a waiting request checks for an outage
 _RETRY_S: Final = 0.02
 _RETRY_MAX_S: Final = 0.25
@@ -68,7 +68,7 @@ class Delivery:
         self._app: Final = app
         self._timeout_s: Final = timeout_s
         self._is_in_litestar: Final = is_in_litestar
-        self._has_checked_order = False
+        self._reported_names: Final[set[str]] = set()  # of values that were not forwarded
         self._waiting = 0
         self._looked_up: Final[set[str]] = set()
         self._log_throttle: Final = LogThrottle(_LOG_INTERVAL_S)
@@ -293,14 +293,13 @@ class Delivery:
         portable = portable_scope(scope, lifespan)
         if self._is_in_litestar:
             portable["path"] = record_of(scope).server_path
-        elif not self._has_checked_order:
-            self._check_order(scope, portable, lifespan)
+        elif lost := lost_names(scope, portable, lifespan):
+            self._report_lost(lost - self._reported_names)
         return portable
 
-    def _check_order(self, scope: Scope, portable: Scope, lifespan: Scope) -> None:
-        self._has_checked_order = True
-        added = changed_state(scope, lifespan).difference(portable.get("state", ()))
-        if lost := added.union(portable.get(NOT_SENT, ())):
+    def _report_lost(self, lost: set[str]) -> None:
+        if lost and len(self._reported_names) < _REPORTED_NAMES_MAX:
+            self._reported_names.update(lost)
             _log.warning(
                 "scope_values_not_forwarded names=%s hint=%s",
                 ",".join(sorted(lost)),

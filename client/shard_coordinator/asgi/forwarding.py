@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import functools
+from collections.abc import Set as AbstractSet
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
@@ -38,6 +39,7 @@ from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.link.channels import Channel, Kind, Link
 from shard_coordinator.link.portable import plain_items, rebuild_error
+from shard_coordinator.link.typed_values import rebuild_items, typed_items
 
 # The kit's keys in the scope that is sent. Workers of the last release use the same ones.
 _STORED_KEY: Final = "shard_coordinator.key"
@@ -45,6 +47,9 @@ _LONG_POLL: Final = "shard_coordinator.long_poll"
 _SESSION: Final = "shard_coordinator.session"
 _WAITED_S: Final = "shard_coordinator.waited_s"  # how much of `timeout_s` the request has used
 _UNSET: Final = "shard_coordinator.unset"  # names in the state whose values could not be sent
+# By part of the scope, the values that MessagePack would change. A worker of 0.20.0 ignores them,
+# so they also count as not sent, and replace their placeholders in the owner.
+_TYPED: Final = "shard_coordinator.typed"
 _SCOPE_KEYS: Final = {
     RECORD,
     *("type", "asgi", "http_version", "method", "scheme", "path", "raw_path", "query_string"),
@@ -79,20 +84,44 @@ def portable_scope(scope: Scope, lifespan: Scope) -> Scope:
         del portable[name]
     if not others.isdisjoint(NAMES):
         portable |= portable_identity(scope)
+        _add_typed(portable, "scope", scope, portable[NOT_SENT].keys() - {"session"})
     if extensions := scope.get("extensions"):
         portable["extensions"] = {
             name: extensions[name] for name in extensions.keys() & _EXTENSIONS
         }
     if parameters := scope.get("path_params"):  # from the route of a parent application
         portable["path_params"] = plain_items(parameters.items())
-    if scope.get("state") and (names := changed_state(scope, lifespan)):
+        _add_typed(portable, "path_params", parameters, parameters.keys() - portable["path_params"])
+    if scope.get("state") and (names := _changed_state(scope, lifespan)):
         state = portable["state"] = plain_items((name, scope["state"][name]) for name in names)
         # The lifespan's default, or a missing user, would pass for the value that cannot be sent.
         if unset := names.difference(state) & NAMES.union(lifespan.get("state", ())):
             portable[_UNSET] = list(unset)
+        _add_typed(portable, "state", scope["state"], names.difference(state, ["session"]))
     if may_exceed_limit(scope):
         portable[SENDER_LIMIT] = scope[CURRENT_LIMIT]
     return portable
+
+
+def _add_typed(portable: Scope, part: str, values: Scope, names: AbstractSet[str]) -> None:
+    if names and (typed := typed_items((name, values[name]) for name in names)):
+        portable.setdefault(_TYPED, {})[part] = typed
+
+
+def lost_names(scope: Scope, portable: Scope, lifespan: Scope) -> set[str]:
+    """Return the names of the values that outer layers have set, and that `portable` lacks."""
+    lost: set[str] = set()
+    if NOT_SENT in portable:
+        lost |= _unsent(portable, "scope", set(portable[NOT_SENT]))
+    if "path_params" in portable:
+        lost |= _unsent(portable, "path_params", set(scope["path_params"]))
+    if "state" in portable:
+        lost |= _unsent(portable, "state", _changed_state(scope, lifespan))
+    return lost
+
+
+def _unsent(portable: Scope, part: str, names: set[str]) -> set[str]:
+    return names.difference(portable.get(part, ()), portable.get(_TYPED, {}).get(part, ()))
 
 
 def _scope_for_link(portable: Scope) -> Scope:
@@ -121,7 +150,7 @@ def _restore_record(scope: Scope) -> float:
     return waited_s
 
 
-def changed_state(scope: Scope, lifespan: Scope) -> set[str]:
+def _changed_state(scope: Scope, lifespan: Scope) -> set[str]:
     """Return the names that outer middleware has added to the request's state, or replaced."""
     state, defaults = scope.get("state") or {}, lifespan.get("state", {})
     return {name for name in state if name not in defaults or state[name] is not defaults[name]}
@@ -321,6 +350,8 @@ class ForwardedRequest:
             mark_unset(scope["state"], name)
         if NOT_SENT in scope:
             add_placeholders(scope, scope.pop(NOT_SENT))
+        for part, typed in scope.pop(_TYPED, {}).items():
+            (scope if part == "scope" else scope[part]).update(rebuild_items(typed))
         if "router" in lifespan and "type" not in lifespan:  # of the parent, if the app is mounted
             scope["router"] = lifespan["router"]
         if "app" in lifespan:  # Starlette sets it outside its middleware stack

@@ -8,7 +8,7 @@ from typing import Any, Final, cast
 
 import msgspec
 
-_VALUE_BYTES_MAX: Final = 64 * 1024
+VALUE_BYTES_MAX: Final = 64 * 1024
 _TEXT_MAX: Final = 1000
 
 
@@ -35,7 +35,7 @@ def plain_items(items: Iterable[tuple[str, object]]) -> dict[str, object]:
 def _on_arrival(value: object) -> object:
     """Return what the other worker would decode. Raises if the value cannot be sent."""
     data = msgspec.msgpack.encode(value)
-    if len(data) > _VALUE_BYTES_MAX:
+    if len(data) > VALUE_BYTES_MAX:
         raise ValueError("too large")
     return msgspec.msgpack.decode(data)
 
