@@ -44,7 +44,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.actions import Cordon, Drain
 from coordinator.core.model.policy import Policy
-from coordinator.core.model.types import Pause
+from coordinator.core.model.types import NamespaceKind, Pause
 from coordinator.core.model.wakes import Wake
 from coordinator.core.queries.service import is_in_service
 from coordinator.core.rules.memory_and_pins import imported_pin_conflict, pin_conflicts
@@ -270,11 +270,23 @@ def _pin(row: ImportedShard) -> str:
 def _import_command(ctx: RequestContext[ImportRequest]) -> ImportShards:
     if deleted := being_deleted(ctx.namespace, (row.key for row in ctx.body.shards)):
         raise ApiError("conflict", deleted[0])
+    wakes = tuple(
+        (row.key, Wake(row.asleep_until_ms))
+        for row in ctx.body.shards
+        if row.asleep_until_ms is not None
+    )
+    if wakes and ctx.namespace.info.kind is NamespaceKind.FIXED:
+        raise ApiError("conflict", f"key {wakes[0][0]!r} cannot sleep in a fixed namespace")
+    only_wakes = {row.key for row in ctx.body.shards if _is_only_wake(row)}
     fields = origin_fields(ctx)
     until_ms = fields["at_ms"] + round(ctx.body.join_timeout_s * 1000)
-    rows = _imported(ctx.body.shards)
+    rows = [row for row in _imported(ctx.body.shards) if row.key not in only_wakes]
     shards = tuple(complete_row(ctx.namespace, row, fields["at_ms"]) for row in rows)
-    return ImportShards(**fields, shards=shards, wait_until_ms=until_ms)
+    return ImportShards(**fields, shards=shards, wait_until_ms=until_ms, wakes=wakes)
+
+
+def _is_only_wake(row: ShardRecord) -> bool:
+    return row.asleep_until_ms is not None and not (row.executor or row.pin) and row.parked is None
 
 
 def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
@@ -283,7 +295,7 @@ def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
     at_ms = ctx.app.clock.wall_ms()
     for key, row in rows.items():
         shard = namespace.shards.get(key)
-        created += shard is None
+        created += shard is None and not _is_only_wake(row)
         is_parked = row.parked is not None and not has_expired(row.parked_until_ms, at_ms)
         expired_parks += row.parked is not None and not is_parked
         if is_parked and row.parked and shard is not None and is_parked_by_operator(shard):

@@ -38,6 +38,9 @@ class ShardRecord(
     parked_until_ms: UnixMs | None = None  #: The park's expiry in Unix milliseconds.
     temporary: bool | None = None
     """Whether `idle_shard_ttl_s` applies. If omitted, a new or restored shard is declared."""
+    asleep_until_ms: UnixMs | None = None
+    """Only in an import: when the key must run, in Unix milliseconds. The row then creates no
+    shard, unless it has an executor, a pin or a park."""
 
 
 class SavedWake(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True):

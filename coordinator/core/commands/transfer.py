@@ -37,6 +37,7 @@ class ImportShards:
     """Until when all imported shards of the namespace wait for their preferred owners to join."""
     by: str
     at_ms: int
+    wakes: tuple[tuple[str, Wake], ...] = field(default=(), metadata=since_format(WAKES_FORMAT))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

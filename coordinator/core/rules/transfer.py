@@ -38,9 +38,10 @@ def import_shards(txn: Transaction, command: ImportShards) -> Outcome:
     info = txn.base.info
     outcome = _merge_shards(txn, command.shards, command.by, info.policy.max_shards)
     txn.info = replace(info, import_wait_until_ms=command.wait_until_ms)
+    wakes.restore(txn, command.wakes)
     if txn.shards:
         txn.emit(EventKind.SHARDS_IMPORTED, command.at_ms, by=command.by, count=len(txn.shards))
-    return outcome
+    return wakes.check_room(txn) or outcome
 
 
 def creation_for(command: BeginRestore) -> CreateNamespace:
@@ -93,10 +94,9 @@ def restore_records(txn: Transaction, command: RestoreRecords) -> Outcome:
     for row in command.shards if txn.base.info.standby_epoch else ():
         standby.forget_failures(txn, row.key)
     outcome = _merge_shards(txn, command.shards, command.by, SHARDS_MAX)
-    if txn.base.info.kind is NamespaceKind.OPEN:
-        wakes.restore(txn, command.wakes)
+    wakes.restore(txn, command.wakes)
     jobs.restore(txn, command.jobs, command.saved_at_ms)
-    return outcome
+    return wakes.check_room(txn) or outcome
 
 
 def _begin_drain(txn: Transaction, saved: Drain, by: str) -> None:

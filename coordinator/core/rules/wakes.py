@@ -10,7 +10,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from coordinator.core.commands import ConfirmedEnd, EndShards
+from coordinator.core.commands import ConfirmedEnd, EndShards, Reason, Refused
+from coordinator.core.model.types import NamespaceKind
 from coordinator.core.model.wakes import ASLEEP_MAX, Wake
 from coordinator.core.state.transaction import Transaction
 
@@ -48,14 +49,23 @@ def cancel(txn: Transaction, key: str) -> None:
         txn.wakes[key] = None
 
 
+def check_room(txn: Transaction) -> Refused | None:
+    """Refuse saved wakes far above the limit. A restore may add to as many as a cluster has."""
+    known = txn.base.wakes
+    added = sum(key not in known.by_key for key in txn.wakes)
+    if added and known.asleep_count + added > 2 * ASLEEP_MAX:
+        return Refused(Reason.QUOTA_EXCEEDED, f"{known.asleep_count} keys are asleep already")
+    return None
+
+
 def restore(txn: Transaction, saved: Iterable[tuple[str, Wake]]) -> None:
-    """Add the wakes of a backup.
+    """Add the wakes of a backup or an import.
 
     A namespace in service may know a later answer than the backup. The earlier time wins there,
     because a key that wakes too early is only asked again. A standby's own wakes come from earlier
     backups and from drills, so they are replaced.
     """
-    for key, wake in saved:
+    for key, wake in saved if txn.base.info.kind is NamespaceKind.OPEN else ():
         own = txn.wake(key)
         if own is None:
             txn.wakes[key] = wake

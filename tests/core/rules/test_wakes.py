@@ -182,6 +182,14 @@ def test_a_standby_takes_the_time_of_the_backup():
     assert times(state) == {"k": 2 * LATER_MS}
 
 
+def test_an_import_cannot_add_wakes_without_limit(monkeypatch):
+    monkeypatch.setattr(wake_rules, "ASLEEP_MAX", 1)
+    state = asleep()
+    apply_ok(state, replace(cmd.import_shards(), wakes=(("l", Wake(7)),)))
+    refusal = state.apply(replace(cmd.import_shards(), wakes=(("m", Wake(7)),)))
+    assert (refusal.reason, set(times(state))) == (commands.Reason.QUOTA_EXCEEDED, {"k", "l"})
+
+
 def test_a_fixed_namespace_takes_no_wakes():
     state = state_with(executors=1, shards=1)
     restore(state, (("k", Wake(7)),))

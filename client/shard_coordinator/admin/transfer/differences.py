@@ -26,6 +26,7 @@ class Contents:
     policy: dict[str, Any] = field(default_factory=dict)  # by dotted path, without the pools
     pools: dict[str, views.Pool] = field(default_factory=dict)
     shards: dict[str, ShardRecord] = field(default_factory=dict)
+    wakes: set[str] = field(default_factory=set)
     # Actions are stored with their expiry.
     pins: dict[str, tuple[str, int | None]] = field(default_factory=dict)
     parks: dict[str, int | None] = field(default_factory=dict)
@@ -49,6 +50,7 @@ class Contents:
         if (pause := settings.get("pause")) and is_current(pause.get("until_ms")):
             contents.pauses["balancer"] = pause.get("until_ms")
         for records in copy.records():
+            contents.wakes.update(wake.key for wake in records.wakes)
             for shard in records.shards:
                 contents.shards[shard.key] = shard if shard.temporary else _PLAIN
                 if shard.parked is not None and is_current(shard.parked_until_ms):
@@ -79,7 +81,7 @@ class Removals:
     def within(self, live: Contents) -> Removals:
         """Return the part that the namespace still has."""
         return Removals(
-            shards=[key for key in self.shards if key in live.shards],
+            shards=[key for key in self.shards if key in live.shards or key in live.wakes],
             pins=[record for record in self.pins if record.key in live.pins],
             parks=[key for key in self.parks if key in live.parks],
             drains=[target for target in self.drains if target in live.drains],
@@ -90,7 +92,8 @@ class Removals:
 
 def removals(saved: Contents, live: Contents, *, has_executors: bool) -> Removals:
     """Find what the backup lacks, or has with another expiry. Shards that may run are kept."""
-    shards = set() if has_executors else live.shards.keys() - saved.shards.keys()
+    keys = set() if has_executors else live.shards.keys() | (live.wakes - saved.wakes)
+    shards = keys - saved.shards.keys()
     return Removals(
         shards=sorted(shards),
         pins=[
@@ -144,6 +147,7 @@ def differences(
     }
     additions: dict[str, Collection[str]] = {
         "create shards": saved.shards.keys() - existing,
+        "add wakes": saved.wakes - live.wakes,
         "keep shards from timing out": [key for key in flipped if live.shards[key].temporary],
         "cordon": _names(saved.cordons.keys() - (live.cordons.keys() - removed.cordons)),
         "pause": saved.pauses.keys() - (live.pauses.keys() - removed.pauses),

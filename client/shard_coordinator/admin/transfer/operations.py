@@ -347,10 +347,14 @@ def end_restore(namespace: str) -> Call[None]:
 
 
 async def export_shards(send: Send, namespace: str) -> list[ShardRecord]:
-    """Read the shards of a namespace. Numbered keys come first, in numeric order."""
+    """Read a namespace's shards and sleeping keys. Numbered keys come first, in numeric order."""
     copy = await fetch_backup(send, f"{calls.namespace_path(namespace)}/export")
-    shards = (shard for records in copy.records() for shard in records.shards)
-    return sorted(shards, key=lambda s: (len(s.key) if s.key.isdigit() else inf, s.key))
+    shards: dict[str, ShardRecord] = {}
+    for records in copy.records():  # the wakes follow the shards
+        shards.update((shard.key, shard) for shard in records.shards)
+        for wake in records.wakes:
+            shards.setdefault(wake.key, ShardRecord(wake.key, asleep_until_ms=wake.at_ms))
+    return sorted(shards.values(), key=lambda s: (len(s.key) if s.key.isdigit() else inf, s.key))
 
 
 async def import_shards(

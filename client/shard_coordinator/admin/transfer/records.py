@@ -20,6 +20,7 @@ class ShardRecord(Struct, frozen=True, gc=False, omit_defaults=True):
     parked: str | None = None  # the reason, if it is parked
     temporary: bool | None = None  # whether it can time out; by default a new shard cannot
     parked_until_ms: int | None = None
+    asleep_until_ms: int | None = None  # the time of its wake; alone, it creates no shard
 
 
 class ImportReport(Struct, frozen=True):
@@ -66,6 +67,14 @@ class BackupSummary(Struct, frozen=True):
     drains: int
     cordons: int
     differences: list[Difference] = []  # after a restore, what it changed or would change
+    wakes: int = 0
+
+
+class SavedWake(Struct, frozen=True, gc=False):
+    """When a key must run again, if its shard has ended by then."""
+
+    key: str
+    at_ms: int
 
 
 class Records(Struct, frozen=True):
@@ -74,6 +83,7 @@ class Records(Struct, frozen=True):
     shards: list[ShardRecord] = []
     drains: list[Any] = []
     cordons: list[Any] = []
+    wakes: list[SavedWake] = []
 
 
 class Part(Struct, frozen=True, omit_defaults=True):
@@ -119,12 +129,13 @@ class Backup(Struct, frozen=True):
 
     def summary(self) -> BackupSummary:
         """Count the contents."""
-        counts = dict.fromkeys(("shards", "pinned", "parked", "drains", "cordons"), 0)
+        counts = dict.fromkeys(("shards", "pinned", "parked", "drains", "cordons", "wakes"), 0)
         for records in self.records():
             counts["shards"] += len(records.shards)
             counts["pinned"] += sum(shard.pin is not None for shard in records.shards)
             counts["parked"] += sum(shard.parked is not None for shard in records.shards)
             counts["drains"] += len(records.drains)
             counts["cordons"] += len(records.cordons)
+            counts["wakes"] += len(records.wakes)
         names = [part.namespace for part in self.parts if part.settings]
         return BackupSummary(self.cluster_id, self.saved_at, names, differences=[], **counts)

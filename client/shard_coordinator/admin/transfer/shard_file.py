@@ -27,6 +27,7 @@ COLUMNS: Final = (
     "parked",
     "park_reason",
     "parked_until",
+    "asleep_until",
 )
 
 # The API's limits, checked here so that an error can name the row.
@@ -126,6 +127,7 @@ def _record(fields: _Fields) -> ShardRecord:
         pin_until_ms=_time_ms(fields, "pinned_until"),
         parked=_text(fields, "park_reason") if is_parked else None,
         parked_until_ms=parked_until_ms if is_parked else None,
+        asleep_until_ms=_time_ms(fields, "asleep_until"),
     )
 
 
@@ -204,6 +206,7 @@ def file_fields(record: ShardRecord) -> dict[str, Any]:
         "parked": record.parked is not None,
         "park_reason": record.parked,
         "parked_until": _time_text(record.parked_until_ms),
+        "asleep_until": _time_text(record.asleep_until_ms),
     }
     basic = (record.key, record.executor, record.load, bool(record.pin))
     return dict(zip(BASIC_COLUMNS, basic, strict=True)) | {k: v for k, v in extra.items() if v}

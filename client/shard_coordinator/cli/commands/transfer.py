@@ -317,6 +317,7 @@ def _report(session: Session, result: str, summary: BackupSummary) -> None:
         f" {counted(summary.shards, 'shard')}"
         f" ({summary.pinned} pinned, {summary.parked} parked),"
         f" {counted(summary.drains, 'drain')}, {counted(summary.cordons, 'cordon')}"
+        + (f", {counted(summary.wakes, 'wake')}" if summary.wakes else "")
     )
     if not session.is_table:
         session.print_item(encoded(summary), "cluster_id")
