@@ -225,14 +225,14 @@ class _Run:
             loop.add_reader(descriptor, self._readable.set)
             try:
                 while not self._has_ended():
+                    if self._channel.is_closed:  # it stays readable, so the loop would spin
+                        loop.remove_reader(descriptor)
                     try:
                         await self._pause()
                     except asyncio.CancelledError as error:
                         self._is_abandoned = cancellation is not None
                         cancellation = error
                         self._stop()
-                    if self._channel.is_closed:
-                        loop.remove_reader(descriptor)
             finally:
                 loop.remove_reader(descriptor)
         waited_s = round(self._kill_at - self._terminated_at, 1)
