@@ -86,6 +86,7 @@ nav:
       - docs/workers/commands.md
       - docs/workers/serving.md
       - docs/workers/state.md
+      - docs/workers/wakes.md
       - docs/workers/load.md
       - docs/workers/running-work.md
       - docs/workers/frameworks.md

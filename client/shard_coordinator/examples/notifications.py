@@ -6,14 +6,17 @@
 
 Any process accepts messages for any devices, and responds once their owners have stored them. A
 message stays in its device's outbox until the gateway has confirmed it, so a crash can repeat it.
+If the gateway responds with 429, the device sleeps until the time in `Retry-After`.
 """
 
 import asyncio
 import os
 import sys
+import time
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
 from functools import partial
+from http import HTTPStatus
 from typing import Final
 
 import aiohttp
@@ -39,14 +42,18 @@ PUSH_TIMEOUT_S: Final = 5.0
 STARTS_MAX: Final = 500
 """Far above the default, so that the starts that wait after a crash do not delay new devices."""
 OUTBOX_MAX: Final = 1_000
+RETRY_S: Final = 3_600
+"""The longest wait after a 429, and the wait if the gateway names none."""
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(slots=True)
 class Device:
     """The state of one shard."""
 
     outbox: StoredValue[list[str]]
     has_mail: asyncio.Event = field(default_factory=asyncio.Event)
+    retry_at: float = 0.0
+    """It is not saved, because a new owner that pushes too early only gets another 429."""
 
 
 class Notifications:
@@ -74,17 +81,33 @@ class Notifications:
         """Push a device's messages in order. After an error, the executor runs this again."""
         while True:
             while state.outbox.value:
+                await asyncio.sleep(
+                    max(0.0, state.retry_at - time.time())
+                )  # the shard may end here
                 with shard.in_use():  # a move waits for the push
                     await state.outbox.save()  # so that an empty row means that no push is running
-                    await self._push(shard, state.outbox.value[0])
-                    del state.outbox.value[0]
+                    if retry_in_s := await self._push(shard, state.outbox.value[0]):
+                        state.retry_at = time.time() + retry_in_s
+                    else:
+                        del state.outbox.value[0]
             state.has_mail.clear()
             await state.has_mail.wait()
 
-    async def _push(self, shard: Shard, message: str) -> None:
+    def next_push(self, _shard: Shard, state: Device) -> float | None:
+        """Say in how many seconds an idle device must run again."""
+        return state.retry_at - time.time() if state.outbox.value else None
+
+    async def _push(self, shard: Shard, message: str) -> int:
+        """Return 0 if the gateway has taken the message, or else the seconds until a retry."""
         body = {"device": shard.key, "epoch": shard.epoch, "message": message}
-        async with asyncio.timeout(PUSH_TIMEOUT_S), self._http.post(self._push_url, json=body):
-            pass
+        try:
+            async with asyncio.timeout(PUSH_TIMEOUT_S), self._http.post(self._push_url, json=body):
+                return 0
+        except aiohttp.ClientResponseError as error:
+            if error.status != HTTPStatus.TOO_MANY_REQUESTS:
+                raise
+            seconds = error.headers.get("Retry-After", "") if error.headers else ""
+            return max(1, min(int(seconds), RETRY_S)) if seconds.isdecimal() else RETRY_S
 
     async def on_messages(self, request: web.Request) -> web.Response:
         """POST /messages: store the messages of any devices, and list those that have failed."""
@@ -136,6 +159,7 @@ class Notifications:
                 max_concurrent_callbacks=STARTS_MAX,
             )
             self._executor.task(self.push_messages)
+            self._executor.wake_in(self.next_push)
             self._switchboard = Switchboard(self._executor, router)
             async with self._executor:
                 await until_signalled(self._executor, self._address)

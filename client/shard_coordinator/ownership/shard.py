@@ -205,7 +205,7 @@ class Shard:
 
         If not, recover in the shard's start: that owner may have left work unfinished. It is false
         in any doubt, such as after a crash, a lost lease or interrupted work. It is also false for
-        a new key, for one that has ended and is created again, when the shard's code restarts on
+        a new key, for one that has ended without a wake, when the shard's code restarts on
         this executor, and in `on_prepare`.
 
         It is false, too, after a restore, a recovery or a restart of all nodes, and if the last

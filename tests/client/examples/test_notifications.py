@@ -50,10 +50,14 @@ class Gateway:
 
     def __init__(self):
         self.pushes = []
+        self.retry_after_s = None  # if set, the next push gets 429
         self._slow = {}  # by worker, a future for its next push
 
     async def respond(self, request):
         worker, body = request.path.removeprefix("/"), await request.json()
+        if seconds := self.retry_after_s:
+            self.retry_after_s = None
+            return web.Response(status=429, headers={"Retry-After": str(seconds)})
         slow = self._slow.pop(worker, None)
         now, takes_s = time.monotonic(), PUSH_S if slow is None else PUSH_TIMEOUT_S
         self.pushes.append(push := Push(worker, **body, began_at=now, ends_at=now + takes_s))
@@ -246,3 +250,22 @@ async def test_no_message_is_lost_or_pushed_by_two_owners_and_idle_devices_end(t
         await until(lambda: "again" in gateway.messages(), PATIENCE_S)
         assert (await service.post("a", {"device": "no list"}))[0] == 400
     gateway.assert_one_owner_at_a_time()
+
+
+async def test_a_device_sleeps_while_the_gateway_refuses_it(tmp_path):
+    gateway = Gateway()
+    gateway.retry_after_s = 12
+    async with run_service(tmp_path, gateway) as (service, _, operator):
+
+        async def is_asleep():
+            await asyncio.sleep(POLL_S)
+            return any(row.asleep_until_ms for row in await operator.export_shards(NAMESPACE))
+
+        await service.start("a")
+        began_at = time.monotonic()
+        await service.post("a", {"phone": ["hello"]})
+        await until(is_asleep, PATIENCE_S)
+        await until(lambda: gateway.pushes, PATIENCE_S)
+    assert [(push.message, push.began_at >= began_at + 12) for push in gateway.pushes] == [
+        ("hello", True)
+    ]

@@ -67,7 +67,7 @@ def test_every_code_block_is_tested():
         "thread",
         "cursor",
         "outbox",
-        "wake",
+        "signal",
         "executor",
         "router",
         "batch",
@@ -201,7 +201,7 @@ async def test_the_backlog_example_gets_relief_for_a_full_pool():
         assert busy & b.running().keys()
 
 
-@pytest.mark.parametrize("block", ["outbox", "wake"])
+@pytest.mark.parametrize("block", ["outbox", "signal"])
 async def test_the_state_examples_send_what_they_accept_and_then_end(block, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     sent = []
@@ -209,18 +209,22 @@ async def test_the_state_examples_send_what_they_accept_and_then_end(block, tmp_
     async def send(device, message):
         await asyncio.sleep(1)
         sent.append((device, message))
+        return len(sent) > 1  # the device is offline at first
 
     async with LocalCluster(namespace="devices") as cluster, cluster.router() as router:
         names = run_block("outbox", endpoints=cluster.endpoints, address="a:80", send=send)
-        if block == "wake":
-            names = run_block("wake", **names)
+        names["time"] = types.SimpleNamespace(time=cluster.time)
+        if block == "signal":
+            names = run_block("signal", **names)
         async with names["executor"] as executor:
             await router.lookup("lamp")
             await cluster.until(lambda: executor.owned("lamp"))
             for message in ("on", "off"):
                 await names["accept"]("lamp", message)
-            await cluster.until(lambda: not cluster.owners(), within_s=70)
-    assert sent == [("lamp", "on"), ("lamp", "off")]
+            if block == "outbox":
+                await cluster.advance_to_wake()
+            await cluster.until(lambda: not cluster.owners(), within_s=80)
+    assert sent == [("lamp", "on"), ("lamp", "on"), ("lamp", "off")]
 
 
 async def test_the_cursor_example_continues_on_the_next_executor():

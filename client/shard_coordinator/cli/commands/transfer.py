@@ -198,6 +198,7 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
     parked        true parks the shard. An import never unparks one.
     park_reason   The reason for the park. An existing park keeps its own.
     parked_until  The park's expiry. A park that has expired is skipped.
+    asleep_until  When the key must run. Alone, it creates no shard.
 
     A reason or an expiry needs its pin or park in the same row.
 

@@ -12,6 +12,7 @@ from msgspec import Struct
 from coordinator.core.commands import ImportedShard, RestoreRecords
 from coordinator.core.model.jobs import JobRecord
 from coordinator.core.model.policy import Policy
+from coordinator.core.model.wakes import Wake
 from coordinator.core.state_machine import ClusterImage
 from shard_coordinator.testing import LocalCluster
 from tests.client.admin.transfer.clusters import NAMESPACE, replace_with_empty_cluster
@@ -78,7 +79,8 @@ def restored_values(value):
     kind = type(value).__name__
     for name in RESTORED[kind].split():
         field = getattr(value, name)
-        items = sum(field.values(), ()) if name == "jobs" else field
+        items = sum(field.values(), ()) if isinstance(field, dict) and name == "jobs" else field
+        items = tuple(wake for _, wake in items) if name == "wakes" else items
         items = tuple(items.items()) if isinstance(items, dict) else items
         for item in items if isinstance(items, tuple) else [items]:
             is_record = type(item).__name__ in RESTORED
@@ -103,10 +105,18 @@ async def test_the_fields_that_are_listed_as_restored_come_back(tmp_path):
             ImportedShard(key="a", pin="e1", pin_note="large", pin_until_ms=2 * 10**12),
             ImportedShard(key="b", park_note="broken", park_until_ms=2 * 10**12, is_temporary=True),
         )
-        jobs = (("a", JobRecord("sync", 9, 2, 3, 4, "OSError", 1)),)
+        jobs = tuple((key, JobRecord("sync", 9, 2, 3, 4, "OSError", 1)) for key in ("a", "asleep"))
+        wakes = (("asleep", Wake(2 * 10**12, 7)),)
         cluster._node.state.apply(
             RestoreRecords(
-                namespace=NAMESPACE, shards=rows, drains=(), cordons=(), jobs=jobs, by="", at_ms=1
+                namespace=NAMESPACE,
+                shards=rows,
+                drains=(),
+                cordons=(),
+                jobs=jobs,
+                wakes=wakes,
+                by="",
+                at_ms=1,
             )
         )
         before = {*restored_values(cluster._node.state.image())}
