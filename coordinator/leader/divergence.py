@@ -182,7 +182,7 @@ class DivergenceCheck:
         if comparison.is_outvoted != was_outvoted:
             self._consensus.record_outvoted(is_outvoted=comparison.is_outvoted)
             if comparison.is_outvoted:
-                log.error("state_outvoted advice=%s", "restart this node with an empty storage.dir")
+                log.error("state_outvoted advice=%s", "restart this node with an empty data folder")
                 self._leader.resign()
             else:
                 log.warning("state_matches_again round=%s", comparison.round)

@@ -98,11 +98,16 @@ def test_every_number_has_64_bits(kind, expected):
 
 
 @pytest.mark.parametrize(
-    "record", [protocol.HeartbeatAnswer, protocol.AssignmentsAnswer, protocol.RoutingAnswer]
+    ("record", "schema_name"),
+    [
+        (protocol.HeartbeatAnswer, "HeartbeatResponse"),
+        (protocol.AssignmentsAnswer, "AssignmentsResponse"),
+        (protocol.RoutingAnswer, "RoutingAnswer"),
+    ],
 )
-def test_an_absent_response_field_means_the_same_as_in_the_kit(record):
+def test_an_absent_response_field_means_the_same_as_in_the_kit(record, schema_name):
     """An older node omits newer fields, and a generated client then uses the document's default."""
-    properties = SCHEMAS[record.__name__.replace("Answer", "Response")]["properties"]
+    properties = SCHEMAS[schema_name]["properties"]
     fields = {field.name: field for field in msgspec.structs.fields(record)}
     assert fields.keys() <= properties.keys()
     assert all(name.startswith("accepts_") for name in properties.keys() - fields.keys())
