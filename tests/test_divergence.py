@@ -273,3 +273,23 @@ async def test_a_stopped_node_decides_a_tie_from_the_log(cluster: DivergingClust
     await cluster.start_node("n2", FORMATS)
     await until(lambda: any(cluster.comparison(name).is_outvoted for name in cluster.nodes))
     assert [name for name in cluster.nodes if cluster.comparison(name).is_outvoted] == ["n1"]
+
+
+async def test_an_outvoted_leader_offers_the_leadership_only_to_healthy_peers(
+    cluster: DivergingCluster, monkeypatch
+):
+    """Two outvoted nodes would pass it back and forth, and never reach the last resort."""
+    monkeypatch.setattr(divergence, "POLL_S", 3_600.0)
+    await cluster.start_with_two_executors()
+    node, targets = cluster.nodes["n1"], []
+
+    async def refuse(target=None):
+        targets.append(target)
+        raise TransferFailed("refused")
+
+    monkeypatch.setattr(node.consensus, "transfer_leadership", refuse)
+    node.consensus.outvoted_peers = frozenset(["n2"])
+    node.store.comparison.is_outvoted = True
+    node.leader.resign()
+    await until(lambda: len(targets) >= 2)
+    assert set(targets) == {"n3"}

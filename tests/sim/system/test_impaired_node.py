@@ -185,6 +185,12 @@ def no_other_majority(scenario):
     delay(scenario, "n1", round_trip_s=0.5)
 
 
+def only_outvoted_successors(scenario):
+    for node in ("n2", "n3"):
+        last_run_of_node(scenario, node).consensus.record_outvoted(is_outvoted=True)
+    delay(scenario, "n1", round_trip_s=0.5)
+
+
 def brief_delay(scenario):
     delay(scenario, "n1", round_trip_s=0.5, rise_s=2.0)
     scenario.world.call_after(2.5, scenario.network.congested.clear)
@@ -199,6 +205,7 @@ def brief_delay(scenario):
         all_disks,
         only_follower,
         no_other_majority,
+        only_outvoted_successors,
         brief_delay,
     ],
 )
