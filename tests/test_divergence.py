@@ -256,9 +256,11 @@ async def test_a_rolling_restart_leaves_the_damage_on_the_outvoted_node(
     await cluster.stop_node("n3")
     await cluster.start_node("n3", FORMATS)
     await cluster.start_node("n2", FORMATS)
-    await until(lambda: "outvoted_state_withheld node=n3 peer=n2 awaited=n1" in caplog.text)
+    status_of_n2 = cluster.nodes["n2"].consensus.status
+    await until(lambda: "outvoted_state_" in caplog.text or status_of_n2().applied_index >= index)
+    assert "outvoted_state_withheld node=n3 peer=n2 awaited=n1" in caplog.text
     await cluster.start_node("n1", FORMATS)
-    await until(lambda: cluster.nodes["n2"].consensus.status().applied_index >= index)
+    await until(lambda: status_of_n2().applied_index >= index)
     assert "damage" not in cluster.nodes["n2"].store.state.former
 
 

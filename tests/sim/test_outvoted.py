@@ -127,6 +127,20 @@ def test_a_peer_that_has_the_entries_but_missed_their_commit_follows_the_log():
     assert cluster.damaged() == {"n3"}
 
 
+def test_a_late_denial_does_not_cut_off_a_peer_that_follows_the_log():
+    cluster = led_by_n1()
+    cluster.commit(*MANY)
+    cluster.run_for(1.0)
+    cluster.kill("n3")
+    cluster.diverge("n1")
+    cluster.diverge("n2")  # so that n1 keeps the leadership
+    raft = cluster.leader().raft
+    denial = {"type": "next_node_idx", "next_node_idx": 2, "reset": True, "success": False}
+    raft.receive("n2", denial | {"stamp": raft.engine.term})
+    cluster.commit(100)
+    assert cluster.last_resorts == 0
+
+
 @pytest.mark.long
 @pytest.mark.usefixtures("no_logging")
 @pytest.mark.timeout(600)
