@@ -21,6 +21,8 @@ if _typing.TYPE_CHECKING:
     from shard_coordinator.errors import (
         BadAnswer,
         BadFile,
+        CallFailed,
+        CallRefused,
         Conflict,
         Contended,
         FencedOut,
@@ -32,6 +34,7 @@ if _typing.TYPE_CHECKING:
         NoLeader,
         NotFound,
         OutcomeUnknown,
+        Overloaded,
         PreconditionFailed,
         RateLimited,
         Recovering,
@@ -51,7 +54,9 @@ if _typing.TYPE_CHECKING:
     from shard_coordinator.ownership.lease import LeaseState
     from shard_coordinator.ownership.load import LoadRecorder
     from shard_coordinator.ownership.shard import Shard
+    from shard_coordinator.routing.asks import AskResults
     from shard_coordinator.routing.batches import BatchResult
+    from shard_coordinator.routing.methods import Method
     from shard_coordinator.routing.router import Router
     from shard_coordinator.routing.table import Owner
     from shard_coordinator.stored import SqlStore, Stored
@@ -60,9 +65,12 @@ if _typing.TYPE_CHECKING:
 
 __all__ = [
     "Access",
+    "AskResults",
     "BadAnswer",
     "BadFile",
     "BatchResult",
+    "CallFailed",
+    "CallRefused",
     "Conflict",
     "Contended",
     "Executor",
@@ -74,11 +82,13 @@ __all__ = [
     "LeaseLost",
     "LeaseState",
     "LoadRecorder",
+    "Method",
     "Misdirected",
     "NoLeader",
     "NotFound",
     "Operator",
     "OutcomeUnknown",
+    "Overloaded",
     "Owner",
     "PreconditionFailed",
     "RateLimited",
@@ -106,11 +116,13 @@ __all__ = [
 # for a few helpers. The names that are not listed here are in `errors`.
 _MODULES = {
     "Access": "network.connection",
+    "AskResults": "routing.asks",
     "BatchResult": "routing.batches",
     "Executor": "executor.executor",
     "Health": "executor.health.report",
     "LeaseState": "ownership.lease",
     "LoadRecorder": "ownership.load",
+    "Method": "routing.methods",
     "Operator": "admin.operator",
     "Owner": "routing.table",
     "Router": "routing.router",

@@ -17,8 +17,11 @@
     │   ├── Unreachable
     │   ├── TimedOut
     │   ├── OutcomeUnknown
+    │   ├── Overloaded
     │   └── BadAnswer
     ├── BadFile
+    ├── CallRefused
+    ├── CallFailed
     ├── Misdirected
     ├── LeaseLost
     ├── FencedOut
@@ -148,12 +151,24 @@ class OutcomeUnknown(Unavailable):
     """A change may or may not have been applied. Retry with the same idempotency key."""
 
 
+class Overloaded(Unavailable):
+    """The key's owner has too many calls, or could not begin this one in time. It has not begun."""
+
+
 class BadAnswer(Unavailable):
     """The response is not a valid coordinator response."""
 
 
 class BadFile(ShardCoordinatorError, ValueError):
     """A backup or a list of shards cannot be used. Nothing was changed."""
+
+
+class CallRefused(ShardCoordinatorError):
+    """The key's owner lacks the method, or cannot read the request. The handler has not begun."""
+
+
+class CallFailed(ShardCoordinatorError):
+    """A handler has begun, but it, its save or its response has failed. `reason` says which."""
 
 
 class Misdirected(ShardCoordinatorError):

@@ -56,8 +56,8 @@ async def test_blocking_methods_have_the_signatures_and_docstrings_of_the_async_
         blocking_method = getattr(getattr(blocking, class_name), name)
         if name in {"call", "call_many"}:  # their function is not async
             assert defaults(blocking_method) == defaults(async_method)
-        else:
-            assert inspect.signature(blocking_method) == inspect.signature(async_method)
+        else:  # as text, because each generic method has type variables of its own
+            assert str(inspect.signature(blocking_method)) == str(inspect.signature(async_method))
             assert blocking_method.__doc__ == async_method.__doc__
 
 

@@ -3,7 +3,7 @@
 import contextlib
 import inspect
 import logging
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from typing import Any, Final, Protocol, runtime_checkable
@@ -14,6 +14,7 @@ from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskInputs
 from shard_coordinator.executor.state_file import FileMarks
+from shard_coordinator.ownership.participants import StoreRequest
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.ownership.work import note_step, refusal
 
@@ -40,6 +41,12 @@ class StateStore[T](Protocol):
 
     def _use_for_job(self, shard: Shard) -> AbstractAsyncContextManager[HeldValue[T]]:
         """Use the shard's own key. The block ends once its changes are saved or discarded."""
+
+    def _use_for_call(self, shard: Shard, *, is_write: bool) -> StoreRequest:
+        """Use the shard's own key for a typed call."""
+
+    def _write_before_read(self, shard: Shard) -> Awaitable[object] | None:
+        """Return the end of a write for which the answer to a read would have to wait."""
 
 
 class ShardStates[T]:
@@ -91,16 +98,28 @@ class ShardStates[T]:
             names = list(signature_of(function).parameters)[1:]
         except TypeError, ValueError:  # `require_task_function` decides
             return {}
-        self._check_inputs("the task", names)
+        self.check_inputs("the task", names)
         offered = {"state": self.value, "stored": self._require_open}
         return {name: get for name, get in offered.items() if name in names}
 
     def with_inputs(self, job: Job) -> Job:
         """Return the job with access to the state."""
-        self._check_inputs(f"job {job.name!r}", job.inputs)
+        self.check_inputs(f"job {job.name!r}", job.inputs)
         return replace(job, call=self._job_calls.counting(job), open_inputs=self._job_inputs)
 
-    def _check_inputs(self, what: str, names: Sequence[str]) -> None:
+    def for_call(self, shard: Shard, *, is_write: bool) -> StoreRequest | None:
+        """Return a typed call's use of the state, if that is a store."""
+        if self._store is None:
+            return None
+        return self._store._use_for_call(shard, is_write=is_write)  # noqa: SLF001 - as above
+
+    async def wait_before_read(self, shard: Shard) -> None:
+        """Hold a read that would wait anyway, so that it can still be refused without harm."""
+        if self._store is not None and (written := self._store._write_before_read(shard)):  # noqa: SLF001
+            await written
+
+    def check_inputs(self, what: str, names: Sequence[str]) -> None:
+        """Raise TypeError if a function names an input that this state lacks."""
         if "stored" in names and self._store is None:
             raise TypeError(f"{what} takes `stored`, but `state` is not a `Stored`")
 

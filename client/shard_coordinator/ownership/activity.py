@@ -60,6 +60,8 @@ class Use:
     """Whether it may use the state of the shard's task, which a move then lets go on."""
     inner_work: set[Work] | None = None
     """If it is a set, it has the open blocks of this use's code, of any shard."""
+    rank: tuple[float, int] | None = None
+    """Its place in a chain of calls; see `chains.py`."""
 
     @property
     def is_work(self) -> bool:

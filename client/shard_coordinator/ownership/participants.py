@@ -5,10 +5,27 @@ them whenever it needs an answer, and imports none of the web's or the stores' c
 """
 
 from collections.abc import Callable, Iterator
-from typing import Final, cast
+from types import TracebackType
+from typing import Any, Final, Protocol, cast
 
 from shard_coordinator.wire.protocol import Heartbeat, HeartbeatAnswer
 from shard_coordinator.wire.traffic import Traffic
+
+
+class StoreRequest(Protocol):
+    """The stored keys of one typed call. Entering it gives the `StoredValue` of `state`, if any."""
+
+    async def __aenter__(self) -> Any: ...
+
+    async def __aexit__(
+        self,
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None: ...
+
+    async def wait(self, *, is_success: bool, read_timeout_s: float) -> None:
+        """Return once the call may be answered."""
 
 
 class Participant:
@@ -80,6 +97,8 @@ class Participants:
     def __init__(self, *, on_state_open: Callable[[], object]) -> None:
         self.on_state_open: Final = on_state_open
         """A participant calls this when a shard opens state that its stop must save."""
+        self.new_store_request: Callable[..., StoreRequest] | None = None
+        """Set once a shard has opened a store. It takes `is_write`."""
         self._by_class: Final[dict[type, Participant]] = {}
 
     def __iter__(self) -> Iterator[Participant]:

@@ -1,7 +1,7 @@
 """The one way into the code that handles a request for a local shard.
 
-`Executor.receive`, `Switchboard`, the middleware and a server's own outermost block all enter a
-`Request`. It makes the handler running work, and tells a rejection from an interruption.
+`Executor.serve` and `receive`, `Switchboard`, the middleware and a server's own outermost block all
+enter a `Request`. It makes the handler running work, and tells a rejection from an interruption.
 
 `Misdirected` tells a sender that nothing has happened, so the sender repeats the request. But the
 kit also raises it for a later step of a handler, whose earlier steps stay saved. After a step, as
@@ -20,6 +20,7 @@ from shard_coordinator._support.contexts import RunContext, current_run
 from shard_coordinator.errors import OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
+from shard_coordinator.ownership.chains import outranks, rank_of_call
 from shard_coordinator.ownership.work import Work, open_work, refusal
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -72,7 +73,9 @@ class Request(Work):
 
     def require_admitted(self) -> None:
         """Raise `Misdirected` if the shard has closed since the request found it."""
-        if not takes_requests(self.shard):
+        if takes_requests(self.shard):
+            return
+        if not (self.shard.may_act() and outranks(self.activity, rank_of_call(self.around))):
             raise refusal(f"shard {self.shard.key!r} has just stopped")
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:

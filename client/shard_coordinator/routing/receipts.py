@@ -43,8 +43,8 @@ class RunningShards(Protocol):
     def starts(self) -> Waiters:
         """Woken when their shard has started."""
 
-    def owned(self, key: str) -> Shard | None:
-        """Return the shard if it takes requests."""
+    def admitting_caller(self, key: str) -> Shard | None:
+        """Return the shard if it takes a request from the running code."""
 
     def may_arrive(self, key: str) -> bool:
         """Whether a request should wait for a shard that takes none at present."""
@@ -83,7 +83,7 @@ class Receiver:
         deadline = lease_now_s() + timeout_s
 
         async def receive_key(key: str, items: V) -> None:
-            if (shard := await self._arrival(key, deadline)) is None:
+            if (shard := await self.arrival(key, deadline)) is None:
                 return
             try:
                 with Request(shard, is_whole=True):
@@ -115,10 +115,10 @@ class Receiver:
         deadline = lease_now_s() + timeout_s
         running, arriving = [], {}
         for key, items in _with_text_keys(batch):
-            if (shard := self._shards.owned(key)) is not None:
+            if (shard := self._shards.admitting_caller(key)) is not None:
                 running.append((shard, items))
             else:
-                arriving[start_on_loop(self._arrival(key, deadline))] = items
+                arriving[start_on_loop(self.arrival(key, deadline))] = items
         for shard, items in running:
             receipt += self._handle_in_thread(shard, items, handle)
         for arrival in concurrent.futures.as_completed(arriving):
@@ -137,11 +137,11 @@ class Receiver:
             return self._failure(shard.key, error)
         return [shard.key]
 
-    async def _arrival(self, key: str, deadline: float) -> Shard | None:
+    async def arrival(self, key: str, deadline: float) -> Shard | None:
         """Wait also for a shard that is unknown here, because the sender may have learned first."""
         shards = self._shards
-        return shards.owned(key) or await wait_until_owned(
-            partial(shards.owned, key),
+        return shards.admitting_caller(key) or await wait_until_owned(
+            partial(shards.admitting_caller, key),
             partial(shards.may_arrive, key),
             partial(wait_for_change, key, [shards.starts]),
             deadline,

@@ -30,6 +30,7 @@ from shard_coordinator.network.retry import (
     spread_s,
 )
 from shard_coordinator.network.transport import Response, Transport
+from shard_coordinator.routing.asks import Asker, AskResults
 from shard_coordinator.routing.attempts import (
     CALL_TIMEOUT_S,
     Attempts,
@@ -38,7 +39,9 @@ from shard_coordinator.routing.attempts import (
     has_new_target,
 )
 from shard_coordinator.routing.batches import BATCH_SIZE, BatchCall, BatchResult
+from shard_coordinator.routing.call_keys import CallKeys
 from shard_coordinator.routing.lookups import LookupBatcher
+from shard_coordinator.routing.methods import Method
 from shard_coordinator.routing.missing_keys import MissingKeys
 from shard_coordinator.routing.receipts import Taken
 from shard_coordinator.routing.rejections import RecentRefresh, Rejections
@@ -108,6 +111,8 @@ class Router:
             endpoints, transport=transport, rng=self._rng, monotonic=clock, **access
         )
         self._lookups: Final = LookupBatcher(self._connection, namespace, clock)
+        self._call_keys: Final = CallKeys(self._connection, namespace, self._rng)
+        self._asker: Asker | None = None  # from the first call on
         self._table: Final = RoutingTable(fallback_fleet)
         self._missing: Final = MissingKeys(self._table, self._look_up_many)
         self._file: Final = table_file
@@ -167,6 +172,10 @@ class Router:
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
+        if (asker := self._asker) is not None:
+            self._asker = None
+            await asker.close()
+        await self._call_keys.close()
         await self._missing.close()
         await self._lookups.close()
         if self._writing is not None:
@@ -239,6 +248,31 @@ class Router:
         except TimeoutError:
             cause = self._last_error or "the coordinator did not respond"
             raise errors.TimedOut(f"no routing table within {timeout_s} s: {cause}") from None
+
+    async def ask[Q, R](
+        self, key: Key, method: Method[Q, R], request: Q, *, timeout_s: float = CALL_TIMEOUT_S
+    ) -> R:
+        """Return what the owner's handler of the method returns; see `Executor.serve`.
+
+        In an open namespace, an unknown shard is created. The handler runs at most once. After
+        `OutcomeUnknown`, it may have run, or may still run. After `CallFailed`, or an error that
+        the method declares, it has begun. After any other error it has not, and never will.
+        Neither `timeout_s` nor a cancellation stops a handler that has begun.
+        """
+        response: R = await (self._asker or self._new_asker()).ask(key, method, request, timeout_s)
+        return response
+
+    async def ask_many[K: Key, Q, R](
+        self, requests: Mapping[K, Q], method: Method[Q, R], *, timeout_s: float = CALL_TIMEOUT_S
+    ) -> AskResults[K, R]:
+        """Like `ask` for each key, with up to 2,000 calls at a time. Each has its own outcome."""
+        return await (self._asker or self._new_asker()).ask_many(requests, method, timeout_s)
+
+    def _new_asker(self) -> Asker:
+        if self._task is None or self._task.done() or self._task.cancelling():
+            raise RuntimeError("a router makes calls only inside its `async with` block")
+        self._asker = shared_context().run(Asker, self._routes, self, self._call_keys)
+        return self._asker
 
     async def call[T](
         self, key: Key, send: Callable[[Owner], Awaitable[T]], *, timeout_s: float = CALL_TIMEOUT_S
@@ -542,6 +576,8 @@ class Router:
             )
         if is_applied:
             self._requested_at = max(sent_at, self._requested_at or sent_at)
+        if not self._is_ready.is_set():
+            await self._call_keys.wait_for_first()
         self._is_ready.set()
         if response.is_leaderless:
             raise errors.NoLeader("the coordinator node has lost contact with its leader")
@@ -556,6 +592,8 @@ class Router:
             raise errors.BadAnswer(str(error)) from error
         if not is_applied:
             return False
+        if any(row.call_address for row in response.executors.values()):
+            self._call_keys.follow()
         self._applied.set()
         self._applied.clear()  # current waiters still wake up
         for key, owner in awaited.items():

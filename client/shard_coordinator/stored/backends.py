@@ -39,6 +39,16 @@ class Limits:
             if not value > 0:
                 raise ValueError(f"{name} must be above 0, got {value!r}")
 
+    @property
+    def holds_writes(self) -> bool:
+        """Whether the response to a write waits for its save."""
+        return not self.respond_before_save
+
+    @property
+    def holds_reads(self) -> bool:
+        """Whether the response to a read waits for a save for which a write waits."""
+        return self.holds_writes and not self.show_unsaved
+
 
 class UnsavableError(ValueError):
     """No retry can save this value."""

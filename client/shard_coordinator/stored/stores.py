@@ -10,11 +10,12 @@ from typing import Any, Final, TypedDict, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.shard import Shard, participants_of
 from shard_coordinator.ownership.work import STATE_USE, note_step, refusal
 from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved
+from shard_coordinator.stored.call_answers import CallAnswer
 from shard_coordinator.stored.codec import codecs
 from shard_coordinator.stored.codec.value_options import codec_and_default
 from shard_coordinator.stored.database.marks import Marks
@@ -169,6 +170,8 @@ class Stored[T]:
             shard_of = functools.partial(shard_for, shard_count=shard_count)
         shard = _real(shard)
         reports = store_reports(shard)
+        if (participants := participants_of(shard)) is not None:
+            participants.new_store_request = CallAnswer
         return self._opening(shard, shard_of, shard_count, reports, ends_when_idle=ends_when_idle)
 
     def _opening(
@@ -343,6 +346,17 @@ class Stored[T]:
 
     def _use_for_job(self, shard: Shard) -> contextlib.AbstractAsyncContextManager[StoredValue[T]]:
         return use_for_job(self, shard)
+
+    def _use_for_call(self, shard: Shard, *, is_write: bool) -> CallAnswer:
+        waits = self._limits.holds_writes if is_write else self._limits.holds_reads
+        use: KeyUse[Entry] = KeyUse(
+            is_changing=is_write, is_read=not (is_write or waits), may_confirm=not waits
+        )
+        own = self.borrow(shard, shard.key, use=use)
+        return CallAnswer(own, is_write=is_write, waits_for_own=waits)
+
+    def _write_before_read(self, shard: Shard) -> Waiter | None:
+        return write_before_read(self, shard, shard.key) if self._limits.holds_reads else None
 
     def memory(self) -> tuple[int, float]:
         """Return this event loop's number of keys, and the age of its oldest unsaved change."""

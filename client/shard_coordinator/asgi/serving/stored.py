@@ -57,8 +57,8 @@ class StoredKeys:
         self._shard_count: Final = shard_count
         self._always: Final = always
         limits = limits_of(stored)
-        self._holds_writes: Final = not limits.respond_before_save
-        self._holds_reads: Final = self._holds_writes and not limits.show_unsaved
+        self._holds_writes: Final = limits.holds_writes
+        self._holds_reads: Final = limits.holds_reads
         self._health: HealthTracker | None = None
         self._slow_writes: SlowWrites | None = None
         self.marks: Marks | None = None  # of a `SqlStore`, while it is watched

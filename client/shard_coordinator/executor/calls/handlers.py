@@ -1,0 +1,269 @@
+"""Runs each call at its owner: admits it, calls its handler as a request, and answers.
+
+Once a handler has begun, its call is never rejected, whatever it raises, because the router would
+repeat it. For the same reason no error of the kit crosses as it is. The `TimedOut` of a handler's
+own call would tell the outer caller that nothing has run.
+"""
+
+import asyncio
+import inspect
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from functools import partial
+from typing import Any, Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.frameworks.calls import call_job
+from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator._support.tasks import cancel_tasks, is_cancelling
+from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.redaction import redacted
+from shard_coordinator._support.user_code.reused_threads import ReusedThreads
+from shard_coordinator.executor.calls.incoming import Incoming, Phase
+from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.threads import ThreadLimits, Turn
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.states import ShardStates
+from shard_coordinator.link.call_frames import Outcome, encode_value
+from shard_coordinator.link.portable import describe_error
+from shard_coordinator.ownership.load import HANDLES_MAX, LoadRecorder
+from shard_coordinator.ownership.participants import StoreRequest
+from shard_coordinator.ownership.requests import Request
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.attempts import RETRY_MAX_S
+from shard_coordinator.routing.receipts import LOG_INTERVAL_S, Receiver
+
+_log: Final = logging.getLogger("shard_coordinator.executor")
+
+_HELD_BYTES_MAX: Final = 256 << 20  # of the requests in progress
+_REFUSAL_MARGIN_S: Final = 1.0  # so that a refusal reaches its caller before the deadline
+_WAIT_MAX_S: Final = 86_400.0
+
+type _Answer = tuple[Outcome, bytes]
+
+
+class Handlers:
+    """The calls in progress at one executor."""
+
+    def __init__(
+        self,
+        served: Mapping[str, Served],
+        runner: ShardRunner,
+        receiver: Receiver,
+        states: ShardStates[Any] | None,
+        recorder: LoadRecorder | None,
+    ) -> None:
+        self._served: Final = served
+        self._runner: Final = runner
+        self._receiver: Final = receiver
+        self._states: Final = states
+        self._recorder: Final = recorder
+        self._measurers: Final[dict[str, Callable[[Any], Awaitable[Any]]]] = {}
+        self._loop: Final = asyncio.get_running_loop()
+        self._context: Final = shared_context()
+        self._tasks: Final[set[asyncio.Task[None]]] = set()
+        self._threads: Final = ReusedThreads(waits_if_cancelled=True)
+        self._thread_limits: Final = ThreadLimits()
+        self._log_throttle: Final = LogThrottle(LOG_INTERVAL_S)
+        self._held_bytes = 0
+        self._is_closed = False
+
+    async def close(self) -> None:
+        """Begin no more calls, and cancel those that have outlived their shards."""
+        self._is_closed = True
+        self._threads.close()
+        await cancel_tasks(self._tasks)
+
+    def begin(self, call: Incoming) -> None:
+        """Refuse the call, or run it. A handler that never waits has ended when this returns."""
+        frame = call.frame
+        if self._is_closed:
+            call.fail(Outcome.REJECTED, "the executor is exiting")
+        elif (served := self._served.get(frame.method)) is None:
+            call.fail(Outcome.UNKNOWN_METHOD, "its owner has no handler; deploy owners first")
+        elif overload := self._overload(served, frame.key):
+            call.fail(Outcome.OVERLOADED, overload)
+        else:
+            run, context = self._run(call, served), self._context.copy()
+            task = asyncio.Task(run, loop=self._loop, context=context, eager_start=True)
+            if not task.done():
+                self._follow(call, task)
+
+    def _overload(self, served: Served, key: str) -> str:
+        if served.count >= served.limit:
+            return f"its owner has {served.limit} calls in progress (`max_calls`)"
+        if served.counts.get(key, 0) >= served.shard_limit:
+            return f"the shard has {served.shard_limit} calls in progress (`max_calls_per_shard`)"
+        if self._held_bytes >= _HELD_BYTES_MAX:
+            return f"its owner has {_HELD_BYTES_MAX >> 20} MiB of requests in progress"
+        return ""
+
+    def _follow(self, call: Incoming, task: asyncio.Task[None]) -> None:
+        call.task = task
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        if call.phase is not Phase.BEGUN:
+            # Without an answer, its caller could not know that it has not begun.
+            left_s = min(call.frame.left_s, _WAIT_MAX_S)
+            wait_s = max(left_s / 2, left_s - _REFUSAL_MARGIN_S)
+            text = "its owner could not begin it in time"
+            timer = self._loop.call_later(
+                wait_s, call.refuse_unless_begun, Outcome.OVERLOADED, text
+            )
+            task.add_done_callback(lambda _: timer.cancel())
+
+    async def _run(self, call: Incoming, served: Served) -> None:
+        frame, counts = call.frame, served.counts
+        key, size = frame.key, len(frame.value)
+        served.count += 1
+        counts[key] = counts.get(key, 0) + 1
+        self._held_bytes += size
+        try:
+            await self._runner.pacer.enter()
+            try:
+                call.request = served.decode(frame.value)
+            except Exception as error:  # noqa: BLE001 - a `__post_init__` can raise anything
+                call.fail(Outcome.BAD_REQUEST, f"its owner cannot read it: {_text(error)}")
+                return
+            if served.is_plain:
+                depth = 0 if frame.chain is None else -frame.chain[1]
+                call.turn = self._thread_limits.turn(depth, key)
+            shard = self._runner.admitting(key, frame.chain)
+            if shard is None or served.is_plain or served.method.read_only:
+                shard = await self._wait_to_begin(call, served, shard)
+            if shard is not None:
+                call.answer(*await self._enter(call, served, shard))
+        except Exception as error:  # noqa: BLE001 - user code, or a store
+            self._fail(call, served, error)
+        finally:
+            if call.phase is Phase.BEGUN:
+                call.fail(Outcome.UNKNOWN, "the handler was cancelled")
+            else:
+                call.fail(Outcome.REJECTED, "the shard does not run there")
+            if call.turn is not None:
+                call.turn.end()
+            call.task = None
+            self._held_bytes -= size
+            served.count -= 1
+            if count := counts.pop(key) - 1:
+                counts[key] = count
+
+    async def _wait_to_begin(
+        self, call: Incoming, served: Served, shard: Shard | None
+    ) -> Shard | None:
+        """Wait for the shard, for a write that a read would wait for anyway, and for a thread."""
+        frame = call.frame
+        if shard is None and frame.may_be_arriving:
+            deadline = lease_now_s() + min(RETRY_MAX_S, frame.left_s / 4)
+            shard = await self._receiver.arrival(frame.key, deadline)
+        if shard is None:
+            return None
+        if served.method.read_only and self._states is not None:
+            await self._states.wait_before_read(shard)
+        if call.turn is not None:
+            await call.turn.wait()
+        return self._runner.admitting(frame.key, frame.chain)
+
+    async def _enter(self, call: Incoming, served: Served, shard: Shard) -> _Answer:
+        call.phase = Phase.ENTERED
+        with Request(shard, None, (), what=served.what, is_whole=True) as work:
+            if call.frame.chain is not None and work.use is not None:
+                work.use.rank = call.frame.chain
+            handling: Coroutine[Any, Any, _Answer]
+            if (stores := self._stores_of(shard, served)) is None:
+                handling = self._handle(call, served, shard, None)
+            else:
+                handling = self._handle_and_save(call, served, shard, stores)
+            return await self._runner.pacer.steps(self._measured(shard, handling))
+
+    def _stores_of(self, shard: Shard, served: Served) -> StoreRequest | None:
+        is_write = not served.method.read_only
+        if self._states is not None and (own := self._states.for_call(shard, is_write=is_write)):
+            return own
+        create = self._runner.participants.new_store_request
+        return None if create is None else create(is_write=is_write)
+
+    def _measured[T](self, shard: Shard, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        if self._recorder is None:
+            return work
+        if (measure := self._measurers.get(shard.key)) is None:
+            if len(self._measurers) >= HANDLES_MAX:
+                self._measurers.clear()
+            measure = self._measurers[shard.key] = self._recorder.measurer(shard)
+        return measure(work)
+
+    async def _handle_and_save(
+        self, call: Incoming, served: Served, shard: Shard, stores: StoreRequest
+    ) -> _Answer:
+        """Encode the answer before the save, so that it shows no later change."""
+        async with stores as stored:
+            answer = await self._handle(call, served, shard, stored)
+            if call.phase is not Phase.BEGUN:
+                return answer
+            try:
+                is_success = answer[0] is Outcome.RETURNED
+                await stores.wait(is_success=is_success, read_timeout_s=call.frame.left_s)
+            except Exception as error:
+                is_unknown = isinstance(error, errors.OutcomeUnknown)
+                text = f"the handler has run, but its save has not succeeded: {_text(error)}"
+                call.fail(Outcome.UNKNOWN if is_unknown else Outcome.NOT_SAVED, text)
+                raise
+            # The save is confirmed, even if the value is lost before the use has ended.
+            call.answer(*answer)
+        return answer
+
+    async def _handle(self, call: Incoming, served: Served, shard: Shard, stored: Any) -> _Answer:
+        inputs = self._inputs(served, shard, stored) if served.inputs else _NO_INPUTS
+        if call.is_over:
+            return Outcome.REJECTED, b""
+        call.phase = Phase.BEGUN
+        try:
+            if call.turn is None:
+                value = await served.handler(shard, call.request, **inputs)
+            else:
+                handle = partial(served.handler, shard, call.request, **inputs)
+                value = await self._call_in_thread(shard, handle, call.turn)
+        except served.method.raises as error:
+            if isinstance(error, errors.ShardCoordinatorError):
+                raise
+            return Outcome.RAISED, encode_value(describe_error(error))
+        except (SystemExit, asyncio.CancelledError) as error:  # the first would end the event loop
+            if is_cancelling():
+                raise
+            raise RuntimeError(f"{type(error).__name__} in a handler: {error}") from error
+        return Outcome.RETURNED, encode_value(value)
+
+    def _inputs(self, served: Served, shard: Shard, stored: Any) -> Mapping[str, object]:
+        if stored is not None:
+            return {name: stored if name == "stored" else stored.value for name in served.inputs}
+        return {} if self._states is None else {"state": self._states.value(shard)}
+
+    async def _call_in_thread(self, shard: Shard, handle: Callable[[], Any], turn: Turn) -> Any:
+        if self._recorder is not None:
+            handle = partial(self._recorder.call, shard, handle)
+        try:
+            value = await self._threads.run(partial(call_job, handle))
+        finally:
+            turn.end()  # a call that waits for its save needs no thread
+        return await value if inspect.isawaitable(value) else value
+
+    def _fail(self, call: Incoming, served: Served, error: Exception) -> None:
+        if call.phase is Phase.BEGUN:
+            call.fail(Outcome.FAILED, _text(error))
+        elif isinstance(error, errors.Misdirected | errors.FencedOut | errors.LeaseLost):
+            call.fail(Outcome.REJECTED, str(error))
+            return
+        else:
+            call.fail(Outcome.NO_STATE, _text(error))
+        name = served.method.name
+        if self._log_throttle.allows(lease_now_s(), name):
+            _log.warning("call_failed method=%s shard=%r", name, call.frame.key, exc_info=error)
+
+
+_NO_INPUTS: Final[Mapping[str, object]] = {}
+
+
+def _text(error: Exception) -> str:
+    return redacted(error_text(error))

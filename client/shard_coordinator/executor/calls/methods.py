@@ -1,0 +1,69 @@
+"""The methods that an executor serves."""
+
+import inspect
+from collections.abc import Callable, Coroutine
+from typing import Any, Concatenate, Final, Protocol, overload
+
+from shard_coordinator._support.signatures import signature_of
+from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.methods import Method, decoders_of
+
+CALLS_MAX: Final = 10_000
+SHARD_CALLS_MAX: Final = 1_000
+_INPUTS: Final = ("state", "stored")
+
+
+class Register[Q, R](Protocol):
+    """What `Executor.serve` returns. It registers a handler, and returns it unchanged."""
+
+    @overload
+    def __call__[**P](
+        self, handler: Callable[Concatenate[Shard, Q, P], Coroutine[Any, Any, R]], /
+    ) -> Callable[Concatenate[Shard, Q, P], Coroutine[Any, Any, R]]: ...
+
+    @overload
+    def __call__[**P](
+        self, handler: Callable[Concatenate[Shard, Q, P], R], /
+    ) -> Callable[Concatenate[Shard, Q, P], R]: ...
+
+
+class Served:
+    """A method's handler, and its calls in progress."""
+
+    def __init__(
+        self, method: Method[Any, Any], handler: Callable[..., Any], limit: int, shard_limit: int
+    ) -> None:
+        for name, value in ("max_calls", limit), ("max_calls_per_shard", shard_limit):
+            if not isinstance(value, int) or value < 1:
+                raise ValueError(f"{name} must be a whole number of at least 1, got {value!r}")
+        self.method: Final = method
+        self.decode: Final = decoders_of(method)[0].decode
+        self.handler: Final = handler
+        self.inputs: Final = _inputs_of(handler, method)
+        self.is_plain: Final = not is_async(handler)
+        self.what: Final = f"a call of {method.name}"
+        self.limit: Final = limit
+        self.shard_limit: Final = shard_limit
+        self.count = 0
+        self.counts: Final[dict[str, int]] = {}  # by shard
+
+
+def _inputs_of(handler: Callable[..., Any], method: Method[Any, Any]) -> tuple[str, ...]:
+    """Return the inputs that the handler names after the request. Raises TypeError."""
+    what = f"the handler of {method.name!r}"
+    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError(f"{what} must return its response, and cannot be a generator")
+    try:
+        signature = signature_of(handler)
+    except ValueError:  # a function in C may have none
+        return ()
+    inputs = tuple(name for name in list(signature.parameters)[2:] if name in _INPUTS)
+    try:
+        signature.bind(None, None, **dict.fromkeys(inputs))
+    except TypeError as error:
+        raise TypeError(
+            f"{what} must take the shard and the request, and may take `state` and `stored`"
+            f" ({error})"
+        ) from None
+    return inputs

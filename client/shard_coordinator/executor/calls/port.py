@@ -1,0 +1,104 @@
+"""The private port on which an executor accepts routers. See `wire.call_tickets` for who may."""
+
+import asyncio
+import contextlib
+import logging
+import os
+from collections.abc import Collection
+from typing import Final
+
+from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.extras import install_advice
+from shard_coordinator._support.tasks import cancel_tasks
+from shard_coordinator.executor.calls.handlers import Handlers
+from shard_coordinator.executor.calls.incoming import NO_TICKET, OwnerLink, digests_of
+from shard_coordinator.executor.components import Components
+from shard_coordinator.link.addresses import PeerAddress, WorkerAddress, read_address
+from shard_coordinator.link.call_frames import CALLS_PROTOCOL
+from shard_coordinator.link.health import TICK_S, PeerHealth
+from shard_coordinator.link.in_process import Listener
+from shard_coordinator.link.own_ip import local_ip
+from shard_coordinator.link.server import LinkServer
+from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
+
+_log: Final = logging.getLogger("shard_coordinator.executor")
+
+
+class CallPort(LinkServer):
+    """One executor's port, and the links on it."""
+
+    protocol = CALLS_PROTOCOL
+    has_unix_socket = False
+
+    def __init__(self, components: Components, handlers: Handlers) -> None:
+        super().__init__(PeerHealth(_log))
+        self._components: Final = components
+        self._heartbeats: Final = components.heartbeats
+        self._handlers: Final = handlers
+        self._resources: Final = contextlib.ExitStack()
+        self._expired: set[OwnerLink] = set()  # the idle links without a ticket at the last tick
+
+    async def open(self, *, is_simulated: bool) -> str:
+        """Begin to accept links, and return the address to register."""
+        if is_simulated:  # its routers are in this process
+            address = str(WorkerAddress("localhost", 0, os.urandom(32)))
+        else:
+            address = await self._open_socket()
+        self._resources.callback(shared_context().run(Listener, address, self._connected).close)
+        return address
+
+    async def _open_socket(self) -> str:
+        try:
+            from shard_coordinator.link.identity import Credentials, claim_port  # noqa: PLC0415
+        except ImportError as error:
+            raise ImportError(f"{error}. Executor.serve {install_advice('calls')}") from error
+        self._credentials = Credentials()
+        name, given = self._components.profile.name, read_address(PeerAddress(), os.environ)
+        endpoints = self._components.connection.endpoints
+        host = given.peer_host or await local_ip(endpoints)
+        port = advertise_port = 0
+        if given.peer_port:
+            claimed = claim_port(host, given.peer_port)
+            self._resources.callback(claimed.close)
+            port, advertise_port = given.ports(claimed.value - given.peer_port)
+        try:
+            return await self.listen(host, port, given.advertise_host, advertise_port)
+        except OSError as error:
+            raise OSError(
+                f"executor {name} cannot open its port {port} for calls on {host} ({error}); check"
+                " SHARDCTL_PEER_HOST and SHARDCTL_PEER_PORT. Each further executor or web worker"
+                " of a machine takes the next higher port"
+            ) from error
+
+    async def watch_links(self) -> None:
+        """Close the links of routers that have vanished, or have lost the right to call."""
+        while True:
+            await asyncio.sleep(TICK_S)
+            self._health.tick()
+            links = (link for link in self._links if isinstance(link, OwnerLink))
+            expired = {link for link in links if not (link.has_ticket or link.channels)}
+            for link in expired & self._expired:
+                link.dismiss()
+            self._expired = expired
+
+    async def close(self, *, is_killed: bool = False) -> None:
+        """Close the port. An executor that a test has killed says nothing more."""
+        with self._resources:
+            if is_killed:
+                await cancel_tasks(self._connections)
+            await super().close()
+
+    async def _end_requests(self) -> None:
+        await self._handlers.close()
+
+    def _valid_digests(self) -> Collection[str]:
+        return self._heartbeats.response.ticket_digests
+
+    async def _check_caller(self, _wire: Wire, _name: str, proof: str) -> tuple[str, str]:
+        # A router can learn of the executor before the response to its join has arrived.
+        async with asyncio.timeout(CONNECT_TIMEOUT_S):
+            await self._heartbeats.joined.wait()
+        return "", NO_TICKET if digests_of(proof).isdisjoint(self._valid_digests()) else ""
+
+    def _open_link(self, wire: Wire, proof: str) -> OwnerLink:
+        return wire.attach(OwnerLink(wire, proof, self._valid_digests, self._handlers.begin))

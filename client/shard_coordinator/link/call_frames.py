@@ -1,0 +1,101 @@
+"""The messages of a link that carries typed calls.
+
+A router sends lists of `Ask`, `Drop` and `Tickets`. The owner sends lists of `Answer`, one for each
+`Ask` that was not dropped, in any order. Values are encoded separately, so that one that does not
+fit its type fails only its own call.
+
+Versions talk to each other during a deploy. A later one may add fields at the end of a frame, and
+outcomes that mean "unknown" to this one. Any other change needs a new `CALLS_PROTOCOL`.
+"""
+
+import enum
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+CALLS_PROTOCOL: Final = "shard-calls/1"  # for ALPN
+VALUE_BYTES_MAX: Final = 16 << 20  # a value delays the other calls of its link
+FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
+FRAME_BYTES: Final = 128  # counted for each frame beside its value
+BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX + (4 << 20)
+TICKETS_MAX: Final = 4
+
+
+class Ask(Struct, array_like=True, tag=0, gc=False):
+    """A call."""
+
+    number: int
+    method: str
+    key: str
+    value: bytes
+    left_s: Annotated[float, Meta(ge=0)]  # until the caller gives up
+    may_be_arriving: bool  # whether the owner should wait a moment for a shard that it lacks
+    chain: tuple[float, int] | None  # see `ownership.chains`
+
+
+class Drop(Struct, array_like=True, tag=1, gc=False):
+    """The caller has given up a call, which the owner drops unless it has begun."""
+
+    number: int
+
+
+class Tickets(Struct, array_like=True, tag=2, gc=False):
+    """Replaces the tickets of the handshake, after the namespace's keys were renewed."""
+
+    tickets: str  # separated by spaces
+
+    def __repr__(self) -> str:
+        return "Tickets(<hidden>)"
+
+
+class Outcome(enum.IntEnum):
+    """How a call has ended at its owner. Unless stated, the answer's value is a text."""
+
+    # The handler has begun.
+    RETURNED = 0  # with its value
+    RAISED = 1  # with the description of a declared error
+    FAILED = 2
+    NOT_SAVED = 3
+    UNKNOWN = 4  # its change may still be saved, or it may still be running
+    # It has not begun.
+    REJECTED = 5  # the router tries the next owner
+    NO_TICKET = 6  # likewise, once it has new keys
+    OVERLOADED = 7
+    UNKNOWN_METHOD = 8
+    BAD_REQUEST = 9
+    NO_STATE = 10
+    GOODBYE = 11  # for all calls without an answer; the owner reads no further ones
+
+
+class Answer(Struct, array_like=True, gc=False):
+    """The end of a call."""
+
+    number: int
+    outcome: int
+    value: bytes
+
+
+type CallerFrame = Ask | Drop | Tickets
+
+encode: Final = msgspec.msgpack.Encoder().encode
+decode_from_caller: Final = msgspec.msgpack.Decoder(list[CallerFrame]).decode
+decode_from_owner: Final = msgspec.msgpack.Decoder(list[Answer]).decode
+UNREADABLE: Final = (ValueError, msgspec.MsgspecError, RecursionError)
+"""What decoding raises for bad bytes."""
+
+
+def encode_value(value: object) -> bytes:
+    """Encode a request or a response. Raises TypeError or ValueError if it cannot be sent."""
+    try:
+        data = encode(value)
+    except (OverflowError, RecursionError, msgspec.EncodeError) as error:
+        raise ValueError(f"a call cannot carry this value: {error}") from error
+    if len(data) > VALUE_BYTES_MAX:
+        raise ValueError(f"a call's value has at most {VALUE_BYTES_MAX} bytes, got {len(data)}")
+    return data
+
+
+def encode_text(text: str) -> bytes:
+    """Encode the text of an answer."""
+    return text.encode(errors="replace")

@@ -1,0 +1,373 @@
+"""The router's side of `Router.ask`.
+
+A call is either in a link, or a task finds its owner with `Attempts`. It leaves a link for another
+attempt only if it was never written, or its owner has rejected it. So no handler runs twice, and a
+call that is given up may have begun only if it is in a link and was written.
+
+The usual call needs no task and no timer of its own: its owner is known, and its link is open.
+"""
+
+import asyncio
+import contextvars
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from shard_coordinator import errors
+from shard_coordinator._support.alarm import Alarm
+from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator._support.tasks import cancel_tasks
+from shard_coordinator.link.call_frames import Answer, Ask, encode_value
+from shard_coordinator.link.health import TICK_S
+from shard_coordinator.link.repair import LinkRepair, Table
+from shard_coordinator.ownership.chains import Rank, rank_of_call
+from shard_coordinator.ownership.work import open_work
+from shard_coordinator.routing.attempts import Attempts, Routes
+from shard_coordinator.routing.call_keys import CallKeys
+from shard_coordinator.routing.call_links import CallLink, CallLinks
+from shard_coordinator.routing.methods import Method, decoders_of, read_answer
+from shard_coordinator.routing.table import Owner
+from shard_coordinator.wire.protocol import RoutedExecutor
+
+_EXPIRY_GAP_S: Final = 0.01  # each search for expired calls reads all of them
+# Of one `ask_many`, so that it cannot overload an owner by itself, or hold the event loop for long.
+_OPEN_CALLS_MAX: Final = 2_000
+_OPEN_BYTES_MAX: Final = 64 << 20
+_KEY_CHARS_MAX: Final = 1_024  # more than the nodes allow
+_NO_PORT: Final = RoutedExecutor()
+
+
+@dataclass(frozen=True, slots=True)
+class AskResults[K, R]:
+    """The outcome of `Router.ask_many`. Each key is in one of the fields."""
+
+    values: dict[K, R] = field(default_factory=dict)
+    """What the handlers have returned."""
+    errors: dict[K, Exception] = field(default_factory=dict)
+    """What `Router.ask` would have raised."""
+
+
+class _Group:
+    """The calls of one `ask` or `ask_many`, which share a method, a deadline and a waiting task."""
+
+    __slots__ = (
+        "calls",
+        "deadline",
+        "method",
+        "open_bytes",
+        "open_count",
+        "rank",
+        "timeout_s",
+        "waiter",
+        "wakes_at",
+    )
+
+    def __init__(self, method: Method[Any, Any], timeout_s: float, now: float) -> None:
+        self.method: Final = method
+        self.timeout_s: Final = timeout_s
+        self.deadline: Final = now + timeout_s
+        self.rank: Final[Rank | None] = rank_of_call(open_work())
+        self.calls: Final[list[_Call]] = []
+        self.open_count = self.open_bytes = 0
+        self.waiter: asyncio.Future[None] | None = None
+        self.wakes_at = 0  # the `open_count` for which the waiter waits
+
+
+class _Call:
+    """One call. To `LinkRepair`, it is a channel."""
+
+    __slots__ = (
+        "_asker",
+        "attempts",
+        "frame",
+        "group",
+        "is_sent",
+        "key",
+        "link",
+        "outcome",
+        "owner",
+        "rejection",
+        "search",
+    )
+
+    owner: Owner
+
+    def __init__(self, asker: Asker, group: _Group, key: str, value: bytes) -> None:
+        self._asker: Final = asker
+        self.group: Final = group
+        self.key: Final = key
+        self.frame = Ask(0, group.method.name, key, value, 0.0, True, group.rank)
+        self.is_sent = False
+        self.link: CallLink | None = None
+        self.attempts: Attempts | None = None
+        self.rejection: errors.Misdirected | None = None  # the last one, from `owner`
+        self.search: asyncio.Task[None] | None = None
+        self.outcome: Answer | Exception | None = None
+        group.calls.append(self)
+        group.open_count += 1
+        group.open_bytes += len(value)
+
+    def enter(self, link: CallLink, owner: Owner, left_s: float, *, may_flush: bool) -> None:
+        """Put the call into an open link."""
+        self.link, self.owner = link, owner
+        self.frame.left_s, self.frame.may_be_arriving = left_s, owner.moving_to is None
+        link.add(self, may_flush=may_flush)
+
+    def answer(self, answer: Answer | Exception) -> None:
+        """Set the outcome of a call that is in no link any more."""
+        group, self.link, self.outcome = self.group, None, answer
+        group.open_count -= 1
+        group.open_bytes -= len(self.frame.value)
+        self.frame.value = b""
+        waiter = group.waiter
+        if group.open_count <= group.wakes_at and waiter is not None and not waiter.done():
+            waiter.set_result(None)
+
+    def retry(self, cause: str) -> None:
+        self.link, self.is_sent, self.rejection = None, False, errors.Misdirected(cause)
+        self._asker.find_owner(self)
+
+    def lose(self, cause: str) -> None:
+        call = f"{self.group.method.name!r} for {self.key!r}"
+        self.answer(errors.OutcomeUnknown(f"{call} may run on {self.owner.executor!r}: {cause}"))
+
+    def close(self, _kind: object, cause: str) -> None:
+        """Leave a link whose owner does not respond."""
+        if self.link is not None:
+            self.link.withdraw(self)
+            (self.lose if self.is_sent else self.retry)(cause)
+
+    def give_up(self, cause: str) -> None:
+        """End the call with the error that says whether it may have begun."""
+        if self.outcome is not None:
+            return
+        if self.search is not None:
+            self.search.cancel()
+        if self.link is not None:
+            self.link.withdraw(self)
+        if self.is_sent:
+            self.lose(cause)
+            return
+        if self.rejection is not None:
+            cause = f"{cause}; the last attempt was at {self.owner.executor!r}: {self.rejection}"
+        name = self.group.method.name
+        self.answer(errors.TimedOut(f"no owner of {self.key!r} has taken {name!r}: {cause}"))
+
+    def result(self) -> Any:
+        """Return the handler's value, or raise the call's error."""
+        outcome, self.outcome = self.outcome, _TAKEN  # a traceback must not refer to its own error
+        if isinstance(outcome, Answer):
+            return read_answer(self.group.method, self.key, outcome)
+        try:
+            raise outcome or _TAKEN
+        finally:
+            del outcome
+
+
+_TAKEN: Final = RuntimeError("the call has no outcome")
+
+
+class _CallAddresses:
+    """A routing table in which each executor has the address of its port for calls."""
+
+    def __init__(self, router: Table) -> None:
+        self._router: Final = router
+        self.refresh: Final = router.refresh
+
+    def owner(self, key: str) -> Owner | None:
+        owner: Owner | None = self._router.owner(key)
+        if owner is None:
+            return None
+        row = self._router.executors().get(owner.executor, _NO_PORT)
+        return replace(owner, address=row.call_address)
+
+    def executors(self) -> Mapping[str, RoutedExecutor]:
+        return {
+            name: msgspec.structs.replace(row, address=row.call_address)
+            for name, row in self._router.executors().items()
+            if row.call_address
+        }
+
+
+class Asker:
+    """One router's calls and links. Create it in a context that belongs to no shard."""
+
+    def __init__(self, routes: Routes, router: Table, keys: CallKeys) -> None:
+        self._routes: Final = routes
+        self._table: Final = routes.table
+        self._clock: Final = routes.clock
+        self._keys: Final = keys
+        self._loop: Final = asyncio.get_running_loop()
+        self._context: Final = contextvars.copy_context()
+        self._links: Final = CallLinks(keys)
+        self._repair: Final = LinkRepair(_CallAddresses(router), self._links)
+        self._groups: Final[dict[_Group, None]] = {}
+        self._alarm: Final = Alarm(self._expire)
+        self._alarm_at = math.inf
+        self._is_closed = False
+        self._ticks: Final = asyncio.create_task(self._tick())
+
+    async def ask(self, key: Key, method: Method[Any, Any], request: Any, timeout_s: float) -> Any:
+        """See `Router.ask`."""
+        group = self._begin_group(method, timeout_s)
+        try:
+            call = self._begin(group, key, request, timeout_s, may_flush=True)
+            if group.open_count:
+                group.waiter = self._loop.create_future()
+                await group.waiter
+        finally:
+            self._end_group(group)
+        return call.result()
+
+    async def ask_many[K: Key, Q, R](
+        self, requests: Mapping[K, Q], method: Method[Q, R], timeout_s: float
+    ) -> AskResults[K, R]:
+        """See `Router.ask_many`."""
+        if not isinstance(requests, Mapping):
+            raise TypeError(f"expected a request for each key, got {type(requests).__name__}")
+        results, calls, left_s = AskResults[K, R](), dict[K, _Call](), timeout_s
+        group = self._begin_group(method, timeout_s)
+        try:
+            for key, request in list(requests.items()):
+                while group.open_count >= _OPEN_CALLS_MAX or group.open_bytes >= _OPEN_BYTES_MAX:
+                    await self._wait(group, group.open_count - 1)
+                    left_s = group.deadline - self._clock()
+                try:
+                    calls[key] = self._begin(group, key, request, left_s, may_flush=False)
+                except (TypeError, ValueError) as error:  # other keys may have been sent already
+                    results.errors[key] = error
+            await self._wait(group, 0)
+        finally:
+            self._end_group(group)
+        for key, call in calls.items():
+            try:
+                results.values[key] = call.result()
+            except Exception as error:  # noqa: BLE001 - it belongs to this key alone
+                results.errors[key] = error
+        return results
+
+    async def _wait(self, group: _Group, open_count: int) -> None:
+        if group.open_count > open_count:
+            group.wakes_at, group.waiter = open_count, self._loop.create_future()
+            await group.waiter
+
+    def _begin_group(self, method: Method[Any, Any], timeout_s: float) -> _Group:
+        decoders_of(method)  # raises before the handler runs, instead of after
+        if not timeout_s > 0:
+            raise ValueError(f"timeout_s must be positive, got {timeout_s!r}")
+        if asyncio.get_running_loop() is not self._loop:
+            raise RuntimeError("use a router only on the event loop that has entered it")
+        group = _Group(method, timeout_s, self._clock())
+        self._groups[group] = None
+        if group.deadline < self._alarm_at:
+            self._alarm_at = group.deadline
+            self._alarm.set(timeout_s)
+        return group
+
+    def _end_group(self, group: _Group) -> None:
+        del self._groups[group]
+        if group.open_count:
+            for call in group.calls:
+                call.give_up("its caller was cancelled")
+        group.calls.clear()  # they refer to the group
+
+    def _begin(
+        self, group: _Group, key: Key, request: object, left_s: float, *, may_flush: bool
+    ) -> _Call:
+        """Send a call, or begin the search for its owner."""
+        if type(key) is not str:
+            key = str(key_text(key))
+        owner, link = self._table.owner(key), None
+        if owner is not None and owner.epoch:
+            address = self._table.executors().get(owner.executor, _NO_PORT).call_address
+            link = self._links.open_link(address)
+        elif len(key.encode()) > _KEY_CHARS_MAX:  # a fallback fleet has an owner for any text
+            raise ValueError(f"the key {key[:64]!r}... is too long")
+        call = _Call(self, group, key, encode_value(request))
+        if self._is_closed:
+            call.give_up("the router is closed")
+        elif left_s <= 0.0:
+            call.give_up(f"the other keys have taken {group.timeout_s:g} s")
+        elif owner is None or link is None:
+            self.find_owner(call)
+        else:
+            call.enter(link, owner, float(left_s), may_flush=may_flush)
+        return call
+
+    def find_owner(self, call: _Call) -> None:
+        """Send a call that has certainly not begun, as soon as an owner can take it."""
+        if call.attempts is None:
+            left_s = call.group.deadline - self._clock()
+            call.attempts = Attempts(self._routes, call.key, max(0.0, round(left_s, 3)))
+        if call.rejection is not None:
+            call.attempts.reject(call.owner, call.rejection)
+        search = self._search(call, call.attempts)
+        call.search = self._loop.create_task(search, context=self._context.copy())
+
+    async def _search(self, call: _Call, attempts: Attempts) -> None:
+        try:
+            await attempts.run(None, partial(self._attempt, call))
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            if call.outcome is not None:
+                return
+            if isinstance(error, errors.OutcomeUnknown):  # of the lookup, and not of the call
+                call.answer(errors.Unassigned(f"shard {call.key!r} has no known owner: {error}"))
+            else:
+                call.answer(error)
+
+    async def _attempt(self, call: _Call, owner: Owner) -> None:
+        try:
+            await self._send(call, owner)
+        except errors.Misdirected as error:
+            call.owner, call.rejection = owner, error
+            raise
+
+    async def _send(self, call: _Call, owner: Owner) -> None:
+        row = self._table.executors().get(owner.executor)
+        if row is None:
+            raise errors.Misdirected("the routing table does not have it yet")
+        if not row.call_address:
+            is_confirmed = call.rejection is not None and call.owner == owner
+            if not is_confirmed or self._routes.router.is_stale:
+                raise errors.Misdirected("it serves no methods")  # unless it was just replaced
+            detail = f"{owner.executor!r}, the owner of {call.key!r}, serves no methods"
+            raise errors.CallRefused(detail, reason="unknown_method")
+        self._keys.follow()  # a table from a file has not caused that
+        await self._keys.wait_for_first()
+        self._keys.require()
+        link = await self._links.link(row.call_address, "")
+        left_s = call.group.deadline - self._clock()
+        if left_s > 0.0 and call.outcome is None:  # otherwise `_expire` ends it, or has done so
+            call.enter(link, owner, left_s, may_flush=False)
+
+    def _expire(self) -> None:
+        now, next_at = self._clock(), math.inf
+        for group in self._groups:
+            if group.deadline > now:
+                next_at = min(next_at, group.deadline)
+                continue
+            for call in group.calls if group.open_count else ():
+                call.give_up(f"no answer within {group.timeout_s:g} s")
+        self._alarm_at = max(next_at, now + _EXPIRY_GAP_S)
+        self._alarm.set(self._alarm_at - now)
+
+    async def _tick(self) -> None:
+        while True:
+            await asyncio.sleep(TICK_S)
+            self._links.health.tick()
+            self._repair.tick("", is_member=True, is_cut_off=False)
+
+    async def close(self) -> None:
+        """End all calls and links."""
+        self._is_closed = True
+        self._alarm.set(math.inf)
+        for group in self._groups:
+            for call in group.calls:
+                call.give_up("the router was closed")
+        await cancel_tasks([self._ticks])
+        await self._repair.close()
+        await self._links.close()

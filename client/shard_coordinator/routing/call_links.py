@@ -1,0 +1,184 @@
+"""A router's links to the executors that it calls.
+
+A call waits in its link's queue until it is written, which is at once unless the socket is full. It
+can have begun only from then on, and until its owner rejects it.
+"""
+
+import asyncio
+import contextvars
+import logging
+from collections import deque
+from typing import Final, Protocol
+
+from shard_coordinator.link import call_frames as frames
+from shard_coordinator.link.addresses import WorkerAddress
+from shard_coordinator.link.base import BaseLink
+from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome, Tickets
+from shard_coordinator.link.in_process import listeners
+from shard_coordinator.link.peers import LinkClient
+from shard_coordinator.link.wire import Wire
+from shard_coordinator.routing.call_keys import CallKeys
+
+_log: Final = logging.getLogger("shard_coordinator.router")
+
+
+class Outgoing(Protocol):
+    """What a link needs of a call. It calls one of the methods, after it has let go of the call."""
+
+    frame: Ask
+    is_sent: bool
+
+    def answer(self, answer: Answer) -> None:
+        """Take the owner's answer."""
+
+    def retry(self, cause: str) -> None:
+        """Note that the call has not begun, and cannot begin through this link."""
+
+    def lose(self, cause: str) -> None:
+        """Note that the call was sent, and will get no answer."""
+
+
+class CallLink(BaseLink):
+    """The router's side of one connection."""
+
+    channels: dict[int, Outgoing]
+    batch_bytes_max = frames.BATCH_BYTES_MAX
+
+    def __init__(self, wire: Wire, keys: CallKeys) -> None:
+        self.channels = {}
+        self._wire: Final = wire
+        self._keys: Final = keys
+        self._loop: Final = asyncio.get_running_loop()
+        self._context: Final = contextvars.copy_context()
+        self._queue: Final[deque[int]] = deque()
+        self._notes: list[frames.CallerFrame] = []  # the frames that are not calls
+        self._is_flush_due = False
+        self._opened = 0
+        wire.on_room = self.flush
+
+    def add(self, call: Outgoing, *, may_flush: bool) -> None:
+        """Queue a call. It leaves with the others of this iteration of the event loop.
+
+        On an idle link it leaves at once if it `may_flush`, because no others are likely to follow.
+        """
+        number = self._opened = call.frame.number = self._opened + 1
+        is_idle = not self.channels
+        self.channels[number] = call
+        self._queue.append(number)
+        if is_idle and may_flush:
+            self.flush()
+        elif not self._is_flush_due:
+            self._flush_soon()
+
+    def withdraw(self, call: Outgoing) -> None:
+        """Let go of a call, and ask its owner not to begin it."""
+        del self.channels[call.frame.number]
+        if call.is_sent:
+            self._send_note(Drop(call.frame.number))
+        elif len(self._queue) > 2 * len(self.channels):  # while the socket is full
+            numbers = [number for number in self._queue if number in self.channels]
+            self._queue.clear()
+            self._queue.extend(numbers)
+
+    def renew_tickets(self, tickets: str) -> None:
+        """Keep the right to call after a renewal of the keys."""
+        self._send_note(Tickets(str(tickets)))
+
+    def _send_note(self, frame: Drop | Tickets) -> None:
+        self._notes.append(frame)
+        if not self._is_flush_due:
+            self._flush_soon()
+
+    def _flush_soon(self) -> None:
+        self._is_flush_due = True
+        self._loop.call_soon(self._end_iteration, context=self._context)
+
+    def _end_iteration(self) -> None:
+        self._is_flush_due = False
+        self.flush()
+
+    def flush(self) -> None:
+        """Write the queued frames, as far as the socket takes them."""
+        queue, wire, calls = self._queue, self._wire, self.channels
+        while (queue or self._notes) and not (wire.is_full or wire.transport.is_closing()):
+            batch, self._notes, size = self._notes, [], 0
+            while queue and size < frames.FLUSH_BYTES:
+                if (call := calls.get(queue.popleft())) is not None:
+                    call.is_sent = True
+                    batch.append(call.frame)
+                    size += frames.FRAME_BYTES + len(call.frame.value)
+            wire.write(frames.encode(batch))
+
+    def receive(self, batch: bytes) -> bool:
+        """Pass answers to their calls."""
+        try:
+            answers = frames.decode_from_owner(batch)
+        except frames.UNREADABLE as error:
+            _log.warning("call_link_unreadable error=%s", error)
+            return False
+        for answer in answers:
+            if answer.outcome == Outcome.GOODBYE:
+                self.has_got_goodbye = True
+                self.end()
+                return False
+            if (call := self.channels.pop(answer.number, None)) is None:
+                continue
+            if answer.outcome in _REJECTIONS:
+                if answer.outcome == Outcome.NO_TICKET:
+                    self._keys.note_refusal()
+                call.retry(answer.value.decode(errors="replace"))
+            else:
+                call.answer(answer)
+        return True
+
+    def end(self) -> None:
+        """Let go of all calls."""
+        self.is_open = False
+        calls, self.channels = self.channels, {}
+        self._queue.clear()
+        for call in calls.values():
+            if call.is_sent and not self.has_got_goodbye:
+                call.lose("the connection to it has ended")
+            else:
+                call.retry("the connection has ended")
+
+
+_REJECTIONS: Final = frozenset({Outcome.REJECTED, Outcome.NO_TICKET})
+
+
+class CallLinks(LinkClient[CallLink]):
+    """Keeps one link to each executor that the router has called."""
+
+    protocol = frames.CALLS_PROTOCOL
+    advice = "check firewalls, and SHARDCTL_PEER_HOST or SHARDCTL_ADVERTISE_HOST of that executor"
+
+    def __init__(self, keys: CallKeys) -> None:
+        super().__init__(_log)
+        self._keys: Final = keys
+        keys.on_change = self._renew_tickets
+
+    def _renew_tickets(self) -> None:
+        for address, link in self._open.items():
+            link.renew_tickets(self._keys.tickets(address))
+
+    async def _connect(self, address: str) -> Wire:
+        """Use no Unix socket, on which only a web worker can check who has answered."""
+        if (listener := listeners.get(address)) is not None:
+            return listener.connect()
+        if not WorkerAddress.parse(address).port:  # an executor of a test has no socket
+            raise ConnectionRefusedError("the executor has ended")
+        return await self._connect_by_tls(address)
+
+    async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
+        if wire.has_other_protocol(self.protocol):
+            raise ConnectionRefusedError("that port takes no calls of this version")
+        wire.write_handshake(name, self._keys.tickets(address))
+        refusal, _ = await wire.read_handshake()
+        if refusal:
+            self._keys.note_refusal()
+            raise ConnectionRefusedError(refusal)
+
+    def _open_link(self, wire: Wire, address: str) -> CallLink:
+        link = CallLink(wire, self._keys)
+        link.renew_tickets(self._keys.tickets(address))  # they may be newer than the handshake's
+        return wire.attach(link)

@@ -1,0 +1,149 @@
+"""`Method`, which names a call and its types, and turns an owner's answer into a value or error."""
+
+from collections.abc import Iterator, Mapping
+from functools import cached_property
+from types import GenericAlias
+from typing import TYPE_CHECKING, Any, Final
+
+import msgspec
+from msgspec import inspect
+
+from shard_coordinator import errors
+from shard_coordinator.link.call_frames import UNREADABLE, Answer, Outcome
+from shard_coordinator.link.portable import rebuild_error
+
+_NAME_CHARS_MAX: Final = 64
+_ERRORS: Final[Mapping[int, tuple[type[errors.ShardCoordinatorError], str]]] = {
+    Outcome.FAILED: (errors.CallFailed, "handler_failed"),
+    Outcome.NOT_SAVED: (errors.CallFailed, "not_saved"),
+    Outcome.OVERLOADED: (errors.Overloaded, "overloaded"),
+    Outcome.UNKNOWN_METHOD: (errors.CallRefused, "unknown_method"),
+    Outcome.BAD_REQUEST: (errors.CallRefused, "bad_request"),
+    Outcome.NO_STATE: (errors.Unavailable, "state_unavailable"),
+}
+
+
+class Method[Request, Response]:
+    """A call that routers send with `Router.ask`, and that executors serve with `Executor.serve`.
+
+        deposit = Method[Deposit, Balance]("deposit", raises=(AccountClosed,))
+
+    Declare it in a module that both sides import. The two types are any that msgspec can decode,
+    such as dataclasses, containers and None, but not Pydantic models. An encoded value has at most
+    16 MiB. A reader drops the fields that its type lacks, so give a new field a default.
+
+    Args:
+        name: Identifies the method in its namespace, in up to 64 characters.
+        raises: The handler's exceptions that reach the caller as they are, with their plain
+            arguments and attributes. Any other becomes `CallFailed`.
+        read_only: The answer does not wait for a save of the handler's own changes. Like the
+            response to a GET, it still shows no change for whose save another call waits.
+
+    """
+
+    _types: tuple[Any, ...] = ()
+
+    def __init__(
+        self, name: str, *, raises: tuple[type[Exception], ...] = (), read_only: bool = False
+    ) -> None:
+        if not (isinstance(name, str) and 0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
+            raise ValueError(
+                f"a method's name must have 1 to {_NAME_CHARS_MAX} printable characters,"
+                f" got {name!r:.100}"
+            )
+        _check_errors(raises)
+        self.name: Final = name
+        self.raises: Final = tuple(raises)
+        self.read_only: Final = read_only
+
+    if not TYPE_CHECKING:
+
+        def __class_getitem__(cls, types: object) -> GenericAlias:
+            return _WithTypes(cls, types)
+
+    def __repr__(self) -> str:
+        return f"Method({self.name!r})"
+
+    @cached_property
+    def _decoders(self) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[Any]]:
+        """They are made at the first use, because a type may name a class that is defined later."""
+        if len(self._types) != 2:
+            raise TypeError(f"give both types, as in `Method[Request, Response]({self.name!r})`")
+        for part in _parts(inspect.multi_type_info(self._types), set()):
+            if isinstance(part, inspect.CustomType) and part.cls is not object:
+                raise TypeError(
+                    f"method {self.name!r} cannot carry a {part.cls.__name__}; use a dataclass or"
+                    " another type that msgspec supports"
+                )
+        request, response = map(msgspec.msgpack.Decoder, self._types)
+        return request, response
+
+
+class _WithTypes(GenericAlias):
+    """`Method[Request, Response]`, which gives its types to the methods that it creates."""
+
+    def __call__(self, *args: Any, **options: Any) -> Any:
+        method = super().__call__(*args, **options)  # type: ignore[misc]
+        method._types = self.__args__  # noqa: SLF001 - same module
+        return method
+
+
+def _check_errors(raises: object) -> None:
+    if not isinstance(raises, tuple | list):
+        raise TypeError(f"`raises` must be a tuple of exception classes, got {raises!r}")
+    for kind in raises:
+        if not (isinstance(kind, type) and issubclass(kind, Exception)):
+            raise TypeError(f"`raises` must be a tuple of exception classes, but has {kind!r}")
+        if issubclass(kind, errors.ShardCoordinatorError):
+            raise TypeError(
+                f"`raises` cannot have {kind.__name__}, because the kit's errors say whether a call"
+                " has begun; raise an exception of your own instead"
+            )
+
+
+def _parts(value: object, seen: set[int]) -> Iterator[inspect.Type | inspect.Field]:
+    """Yield all that msgspec's description of a type consists of. A type can contain itself."""
+    if isinstance(value, tuple):
+        for item in value:
+            yield from _parts(item, seen)
+    elif isinstance(value, inspect.Type | inspect.Field) and id(value) not in seen:
+        seen.add(id(value))
+        yield value
+        yield from _parts(msgspec.structs.astuple(value), seen)
+
+
+def decoders_of(
+    method: Method[Any, Any],
+) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[Any]]:
+    """Return those of the request and the response. Raises TypeError for an unusable method."""
+    if not isinstance(method, Method):
+        raise TypeError(f"expected a `Method`, got {method!r:.100}")
+    return method._decoders  # noqa: SLF001 - a public attribute would have to be kept
+
+
+def read_answer[R](method: Method[Any, R], key: str, answer: Answer) -> R:
+    """Return the handler's value, or raise the call's error."""
+    if answer.outcome:
+        raise _error_of(method, key, answer)
+    try:
+        response: R = method._decoders[1].decode(answer.value)  # noqa: SLF001 - as above
+    except Exception as error:  # a `__post_init__` can raise anything
+        detail = f"{method.name!r} has run for {key!r}, but its response does not fit: {error}"
+        raise errors.CallFailed(detail, reason="bad_response") from error
+    return response
+
+
+def _error_of(method: Method[Any, Any], key: str, answer: Answer) -> Exception:
+    call = f"{method.name!r} for {key!r}"
+    if answer.outcome != Outcome.RAISED:
+        kind, reason = _ERRORS.get(answer.outcome, (errors.OutcomeUnknown, ""))
+        return kind(f"{call}: {answer.value.decode(errors='replace')}", reason=reason)
+    try:
+        described = msgspec.msgpack.decode(answer.value)
+        error, name = rebuild_error(described, method.raises), described["classes"][0][1]
+    except (*UNREADABLE, TypeError, LookupError):
+        error, name = None, "an error"
+    if error is None or isinstance(error, errors.ShardCoordinatorError):
+        detail = f"{call} raised {name}, which this side's `raises` lacks"
+        return errors.CallFailed(detail, reason="handler_failed")
+    return error
