@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from tests.fuzz import files, journal, requests, targets, urls, worker_link
+from tests.fuzz import call_link, files, journal, requests, targets, urls, worker_link
 from tests.fuzz.corpus import seed_corpus
 from tests.fuzz.target import Target
 
@@ -12,6 +12,11 @@ RAFT_TARGETS: Final = {
     for name, seeds in seed_corpus().items()
 }
 OTHER_TARGETS: Final = (
-    worker_link.TARGETS | requests.TARGETS | urls.TARGETS | journal.TARGETS | files.TARGETS
+    call_link.TARGETS
+    | worker_link.TARGETS
+    | requests.TARGETS
+    | urls.TARGETS
+    | journal.TARGETS
+    | files.TARGETS
 )
 ALL_TARGETS: Final = RAFT_TARGETS | OTHER_TARGETS

@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.ways.programs import jobs, lifecycle, requests, senders, tasks, web
+from tests.ways.programs import calls, jobs, lifecycle, requests, senders, tasks, web
 from tests.ways.programs.base import Program
 from tests.ways.setups import (
     AT_SHARD,
@@ -60,6 +60,8 @@ WAYS = [
     *both("in_use", requests.InUse, FOR_ALL_WORK),
     Way("Stored.use", requests.StoredUse, (*STORES, *BESIDE_A_TASK)),
     *both("transaction", requests.Transaction, STORES),
+    *both("serve", calls.Ask, FOR_ALL_WORK),
+    *both("serve's transaction", calls.TransactionInCall, STORES),
     *both("receive", requests.Receive, FOR_ALL_WORK),
     Way("Switchboard.call", requests.BoardCall, FOR_ALL_WORK),
     plain("Switchboard.call", requests.BoardCall, FOR_WORK),

@@ -1,0 +1,42 @@
+"""Typed calls, which the kit carries to the handlers of `Executor.serve`."""
+
+from shard_coordinator import Method
+from tests.ways.programs.base import Program
+from tests.ways.programs.requests import TIMEOUT_S
+
+PIECE = Method[None, None]("piece")
+
+
+class Ask(Program):
+    role = "request"
+    has_long_limit = True
+
+    def register(self, executor):
+        async def handle(shard, _request):
+            await self.code.run(shard)
+
+        def handle_plain(shard, _request):
+            self.code.run_plain(shard)
+
+        executor.serve(PIECE)(handle_plain if self.is_plain else handle)
+
+    async def call(self, key):
+        if not self.is_plain:
+            return await self.router.ask(key, PIECE, None, timeout_s=TIMEOUT_S)
+        ask = self.plain_router.ask
+        return await self.world.in_server_thread(ask, key, PIECE, None, timeout_s=TIMEOUT_S)
+
+
+class TransactionInCall(Ask):
+    is_transaction = True
+
+    def register(self, executor):
+        async def handle(shard, _request, stored):
+            async with stored.transaction() as value:
+                await self.code.run(shard, value)
+
+        def handle_plain(shard, _request, stored):
+            with stored.transaction() as value:
+                self.code.run_plain(shard, value)
+
+        executor.serve(PIECE)(handle_plain if self.is_plain else handle)
