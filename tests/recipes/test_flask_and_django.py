@@ -79,7 +79,7 @@ def test_flask(run, versions, check):
     ],
 )
 def test_flask_sqlalchemy_3(run, versions, check):
-    assert run(versions, *FLASK, check) == 0
+    assert run(versions, *FLASK, *check.split()) == 0
 
 
 @pytest.mark.parametrize(
