@@ -274,7 +274,9 @@ def a_dict_of_connections_is_not_shared_if_the_program_can_open_them():
 
 def the_handlers_of_a_batch_lose_no_row(end):
     def add(key):
+        g.key = key
         db.session.add(Entry(key=key))
+        assert g.key == key  # after the wait for its turn
         if end != "nothing":
             getattr(db.session, end)()
 

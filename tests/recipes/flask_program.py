@@ -277,7 +277,9 @@ def each_read_of_the_keys_has_a_new_session():
 
 def the_handlers_of_a_batch_lose_no_row(end):
     def add(key):
+        g.key = key
         db.session.add(Entry(key=key))
+        assert g.key == key  # after the wait for its turn
         if end != "nothing":
             getattr(db.session, end)()
 

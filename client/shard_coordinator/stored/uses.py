@@ -25,6 +25,13 @@ _ASSIGNED: Final = (
 )
 
 
+class LastSave(Struct, frozen=True):
+    """The `save` that has last succeeded through a use."""
+
+    caller: Callable[[], object]  # a weak reference to its task or thread
+    at: float  # its end, on the shard's clock
+
+
 class KeyUse[E](Struct, eq=False):
     """A request or block that is using a key."""
 
@@ -38,6 +45,7 @@ class KeyUse[E](Struct, eq=False):
     has_waited: bool = False  # for the save of its changes
     began_after: int = 0  # the number of the entry's last snapshot before this use
     saved_after: int = 0  # the same before the changes that it has not saved yet
+    last_save: LastSave | None = None
     known_error: type | None = None  # of the entry's error, if user code has got that
     is_responding: bool = False  # its response waits for a save, so it can repair no value
     saves_at_end: bool = False  # so it learns of a conflict without being interrupted
@@ -46,6 +54,7 @@ class KeyUse[E](Struct, eq=False):
     is_interrupted: bool = False  # its changes can no longer be saved, so it must end in an error
     is_cancelled: bool = False  # its task was cancelled for that reason
     request_state: dict[str, Any] | None = None  # ASGI's `scope["state"]`, under the middleware
+    on_assigned: Callable[[object], object] | None = None  # gets each new value of its key
     has_value: bool = False  # user code has got the shared value through it
     has_blocks: bool = False  # of `transaction`
     is_copy_changed: Callable[[Any], bool] | None = None  # `DeadCopy.is_changed` of its last block
@@ -146,6 +155,8 @@ class Uses[E]:
         for use in self:
             if use.request_state is not None:
                 use.request_state["shard_state"] = value
+            if use.on_assigned is not None:
+                use.on_assigned(value)
 
     def add(self, use: KeyUse[E]) -> None:
         """Record a use."""

@@ -13,6 +13,8 @@ from shard_coordinator._support.frameworks.flask.extensions import ScopedSession
 from shard_coordinator._support.frameworks.flask.turns import lend_session
 from tests.waiting import PATIENCE_S
 
+context = contextvars.ContextVar("context", default="view")
+
 
 class Base(orm.DeclarativeBase):
     pass
@@ -28,14 +30,19 @@ def session(tmp_path):
     """Like Flask-SQLAlchemy's `db.session` in one application context."""
     engine = sqlalchemy.create_engine(f"sqlite:///{tmp_path}/rows.db")
     Base.metadata.create_all(engine)
-    scoped = orm.scoped_session(orm.sessionmaker(engine), scopefunc=lambda: "view")
+    scoped = orm.scoped_session(orm.sessionmaker(engine), scopefunc=context.get)
     yield scoped
     scoped.remove()
     engine.dispose()
 
 
+def call_in_context(function):
+    context.set(object())
+    return function()
+
+
 def in_threads(session, function, count=4):
-    with lend_session(ScopedSessions(SimpleNamespace(session=session))) as call:
+    with lend_session(ScopedSessions(SimpleNamespace(session=session)), call_in_context) as call:
         with ThreadPoolExecutor(count) as pool:
             calls = [
                 pool.submit(contextvars.copy_context().run, call, lambda n=n: function(n))
@@ -92,7 +99,7 @@ def test_a_function_that_fails_or_removes_the_session_passes_it_on(session):
         raise OSError
 
     with pytest.raises(OSError):  # noqa: PT011
-        in_threads(session, fail, 1)
+        in_threads(session, fail)
     assert session() is own
 
 

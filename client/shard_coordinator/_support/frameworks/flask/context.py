@@ -15,6 +15,7 @@ import contextvars
 import functools
 import logging
 import sys
+from collections.abc import Callable
 from typing import Any, Final
 
 from shard_coordinator._support.frameworks.flask.extensions import (
@@ -47,18 +48,20 @@ class OwnAppContext:
     abandoned one in any thread, and so tear down the context of another tenant.
     """
 
-    def __init__(self, *, shared: object = None) -> None:
+    def __init__(self, *, shared: object = None, borrows_all: bool = False) -> None:
         """`shared` is a dict of sessions in `g` that is borrowed nevertheless."""
         values = dict(getattr(sys.modules["flask"].g, "__dict__", {}))
         withheld = {
             name: value
-            for name, value in values.items()
+            for name, value in ({} if borrows_all else values).items()
             if has_transactions(value) or (holds_only_sessions(value) and value is not shared)
         }
         self._borrowed: Final = {name: values[name] for name in values if name not in withheld}
         self._sessions: Final = sessions_of(current_app())
         self._outer_session: Final = (
-            self._sessions.existing() if self._sessions and shared is None else None
+            self._sessions.existing()
+            if self._sessions and shared is None and not borrows_all
+            else None
         )
         self._context: Final = current_app().app_context()
         self._fallbacks: Final = {
@@ -96,6 +99,18 @@ class OwnAppContext:
             if self._sessions is not None:  # Flask skips the other functions
                 inside.run(self._sessions.close)
         report_unsaved_changes(self._outer_session)
+
+
+def call_for_caller[T](function: Callable[[], T]) -> T:
+    """Call a function with a `g` of its own. Its caller waits, and may commit for it."""
+    context = OwnAppContext(borrows_all=True)
+    try:
+        result = function()
+    except BaseException as error:
+        context.close(error)
+        raise
+    context.close()
+    return result
 
 
 def context_for_async_run(run_count: int) -> OwnAppContext | None:

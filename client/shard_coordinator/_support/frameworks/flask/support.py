@@ -6,6 +6,7 @@ from typing import Final, override
 
 from shard_coordinator._support.frameworks.flask.context import (
     OwnAppContext,
+    call_for_caller,
     context_for_async_run,
     current_app,
 )
@@ -46,8 +47,11 @@ class _Flask(Framework):
 
     @override
     def lend_state(self) -> AbstractContextManager[Caller | None]:
-        sessions = sessions_of(current_app())
-        return nullcontext() if sessions is None else lend_session(sessions)
+        if (app := current_app()) is None:
+            return nullcontext()
+        if (sessions := sessions_of(app)) is None:
+            return nullcontext(call_for_caller)
+        return lend_session(sessions, call_for_caller)
 
     @override
     def needs_own_thread(self) -> bool:

@@ -35,14 +35,11 @@ class _Turn:
                 if not (self._is_taken or self._has_ended):
                     self._is_taken = self._lock.acquire()
 
-    def end(self, before_next: Callable[[], None]) -> None:
+    def end(self) -> None:
         with self._changing:
             self._has_ended = True
             if self._is_taken:
-                try:
-                    before_next()
-                finally:
-                    self._lock.release()
+                self._lock.release()
 
 
 # The innermost first. A function can lend the session again, and its borrowers need both turns.
@@ -66,25 +63,28 @@ def _with_turns(base: type) -> type:
 
 
 @contextlib.contextmanager
-def lend_session(sessions: Sessions) -> Iterator[Caller]:
-    """Yield what calls a function with the current session."""
+def lend_session(sessions: Sessions, call_in_context: Caller) -> Iterator[Caller]:
+    """Yield what calls a function with the current session, inside `call_in_context`."""
     session, lock = sessions.current(), threading.Lock()
     own_class = type(session)
 
     def call[T](function: Callable[[], T]) -> T:
-        was_current = sessions.existing() is session  # not if each thread has its own
+        is_shared = sessions.existing() is session  # not if each thread has its own
         turn = _Turn(session, lock)
 
-        def undo_removal() -> None:
-            """After `db.session.remove()`, the others would share a new session without turns."""
-            if was_current and sessions.existing() is not session:
+        def call_in_turn() -> T:
+            is_attached = is_shared and sessions.existing() is not session
+            if is_attached:
                 sessions.attach(session)
+            _turns.set((turn, *_turns.get()))
+            try:
+                return function()
+            finally:
+                turn.end()
+                if is_attached and sessions.existing() is session:
+                    sessions.detach()  # or the context's teardown would close it
 
-        _turns.set((turn, *_turns.get()))
-        try:
-            return function()
-        finally:
-            turn.end(undo_removal)
+        return call_in_context(call_in_turn)
 
     if issubclass(own_class, _TakesTurns):
         yield call
