@@ -19,6 +19,7 @@ from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.ownership.work import note_step, refusal
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
+_task_log: Final = logging.getLogger("shard_coordinator.bodies")
 
 
 class HeldValue[T](Protocol):
@@ -27,6 +28,9 @@ class HeldValue[T](Protocol):
     @property
     def value(self) -> T:
         """The current value."""
+
+    def _follow(self, on_assigned: Callable[[object], object]) -> None:
+        """Call this with each value that replaces it, in the thread that assigns it."""
 
 
 @runtime_checkable
@@ -61,16 +65,20 @@ class ShardStates[T]:
             else self._store._hold  # noqa: SLF001 - the protocol above
         )
         self._opened: Final[dict[Shard, Any]] = {}  # a value, or a store's `HeldValue`
+        self._has_task_or_job = self._has_warned = False
         self.starts_in_thread: Final = inspect.isgeneratorfunction(state)
         self.on_closing: Callable[[Shard], object] = lambda _shard: None
         """Called after the shard's task has ended, while its state can still be read."""
 
     @contextlib.asynccontextmanager
-    async def open(self, shard: Shard) -> AsyncIterator[None]:
-        """Load the shard's state, offer it during the block, and then save it."""
+    async def open(self, shard: Shard) -> AsyncIterator[bool]:
+        """Load the shard's state, offer it during the block, and then save it.
+
+        Yields whether a task, a job or a request can use the shard.
+        """
         async with self._open(shard) as self._opened[shard]:
             try:
-                yield
+                yield self._has_task_or_job or self._opened[shard] is not None
             finally:
                 self.on_closing(shard)
                 del self._opened[shard]
@@ -94,16 +102,38 @@ class ShardStates[T]:
 
     def task_inputs(self, function: ShardTask) -> TaskInputs:
         """Return the inputs that a task function names after the shard."""
+        self._has_task_or_job = True
         try:
             names = list(signature_of(function).parameters)[1:]
         except TypeError, ValueError:  # `require_task_function` decides
             return {}
         self.check_inputs("the task", names)
         offered = {"state": self.value, "stored": self._require_open}
+        if self._store is not None and "stored" not in names:
+            offered["state"] = self._watched_value
         return {name: get for name, get in offered.items() if name in names}
+
+    def _watched_value(self, shard: Shard) -> T:
+        """Return the value for a task's run, and warn once if it is replaced during that run.
+
+        To restart the task instead would cut those that read the current value each time.
+        """
+        value = self.value(shard)
+
+        def warn(new_value: object) -> None:
+            if new_value is not value and not self._has_warned:
+                self._has_warned = True
+                hint = "the task's `state` is still the old object; let the task take `stored`"
+                _task_log.warning("state_replaced shard=%r hint=%s", shard.key, hint)
+
+        is_constant = type(value).__hash__ not in (None, object.__hash__)
+        if not is_constant:  # a task can only have taken a constant as its start
+            self._require_open(shard)._follow(warn)  # noqa: SLF001 - the protocol above
+        return value
 
     def with_inputs(self, job: Job) -> Job:
         """Return the job with access to the state."""
+        self._has_task_or_job = True
         self.check_inputs(f"job {job.name!r}", job.inputs)
         return replace(job, call=self._job_calls.counting(job), open_inputs=self._job_inputs)
 

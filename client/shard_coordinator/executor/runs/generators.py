@@ -6,6 +6,7 @@ exit in the task that entered them.
 
 import asyncio
 import contextlib
+import contextvars
 import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Any, Final
@@ -26,6 +27,9 @@ _log: Final = logging.getLogger("shard_coordinator.bodies")
 
 _EARLY_STOP_MAX_S: Final = 30.0  # the stop code may wait for `may_act()`, which stays true
 
+state_generator: Final = contextvars.ContextVar[AsyncGenerator[Any] | None]("state_generator")
+"""The user's `state` generator, in the task of the kit's generator that has opened it."""
+
 
 class GeneratorRun(Run):
     """The task that runs one generator."""
@@ -40,6 +44,7 @@ class GeneratorRun(Run):
         self._has_started: Final = asyncio.get_running_loop().create_future()
         self._may_stop: Final = asyncio.Event()
         self._workers: set[asyncio.Task[Any]] = set()  # those of `held_tasks` that still run
+        self._state_generator: AsyncGenerator[Any] | None = None
         self._worker_error: BaseException | None = None
         self._was_interrupted = False  # by a cancellation at the `yield`
 
@@ -82,14 +87,21 @@ class GeneratorRun(Run):
             return RuntimeError("the shard generator was cancelled")
         return error
 
+    @property
+    def _serves_others(self) -> bool:
+        """Whether the shard has code that may work without the generator's tasks."""
+        return self._state_generator is not None
+
     async def _run_generator(self) -> None:
+        state_generator.set(None)
         try:
             await paced(anext(self._generator))
         except StopAsyncIteration:
             return
         hold_blocks_of_current_task(self._shard.activity)
         self.scope.note_started()
-        self._workers = held_tasks(self._generator)
+        self._state_generator = state_generator.get()
+        self._workers = held_tasks(self._state_generator or self._generator)
         for worker in self._workers:
             worker.add_done_callback(self._worker_ended)
         self._has_started.set_result(None)
@@ -132,7 +144,8 @@ class GeneratorRun(Run):
         if worker.cancelled() or (error := worker.exception()) is None:
             return
         activity = self._shard.activity
-        if self._workers or activity.was_requested or activity.work() or activity.is_stopping:
+        is_used = self._serves_others or activity.was_requested or activity.work()
+        if self._workers or is_used or activity.is_stopping:
             _log.error(
                 "shard_task_failed shard=%s namespace=%s hint=%s",
                 self._shard.key,

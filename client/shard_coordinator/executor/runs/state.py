@@ -8,7 +8,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
 from shard_coordinator._support.contexts import state_task
-from shard_coordinator.executor.runs.generators import GeneratorRun
+from shard_coordinator.executor.runs.generators import GeneratorRun, state_generator
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.ownership.activity import Activity
@@ -23,7 +23,13 @@ OpenState = Callable[[Shard], AbstractAsyncContextManager[Any]]
 def generator_opener(state: Any, concurrency: int) -> OpenState:
     """Turn a `state` generator, plain or async, into a function that opens a shard's state."""
     if inspect.isasyncgenfunction(state):
-        return contextlib.asynccontextmanager(state)
+
+        def create(shard: Shard) -> AsyncGenerator[Any]:
+            generator: AsyncGenerator[Any] = state(shard)
+            state_generator.set(generator)
+            return generator
+
+        return contextlib.asynccontextmanager(create)
     if not inspect.isgeneratorfunction(state):
         raise TypeError(f"state must be an undecorated generator function or `Stored`: {state!r}")
     return contextlib.asynccontextmanager(in_one_thread(state, concurrency=concurrency))
@@ -40,18 +46,22 @@ class StateRun(GeneratorRun):
         stop_task: Callable[[], Awaitable[None]],
     ) -> None:
         self._stop_task: Final = stop_task
-        self._has_closed = False
+        self._has_closed = self._has_users = False
         super().__init__(self._hold(open_state), survivors, shard)
 
     async def _hold(self, open_state: OpenState) -> AsyncGenerator[None]:
         state_task.set(asyncio.current_task())
-        async with open_state(self._shard):
+        async with open_state(self._shard) as self._has_users:
             with _without_own_uses(self._shard.activity):
                 try:
                     yield
                 finally:
                     await self._stop_task()
         self._has_closed = True
+
+    @property
+    def _serves_others(self) -> bool:
+        return self._has_users
 
     def _failure(self) -> BaseException | None:
         """A state that closes without an error, as after its deletion, is only loaded again."""
