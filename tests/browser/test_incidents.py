@@ -11,9 +11,10 @@ import pytest_asyncio
 from coordinator.core.failures.health.retries import FailedShard, Standing
 from shard_coordinator import Executor
 from shard_coordinator.executor.shards.failures import FailureLog
-from tests.api.client import namespace_name, ready_node_and_client
+from tests.api.client import api_client, namespace_name, ready_node_and_client
 from tests.api.namespaces import build_shard_report, create_namespace_with_pinned_loads
 from tests.api.nodes import cluster_settings, running_nodes
+from tests.api.reported_requests import create_namespace_with_requests
 from tests.api.tokens_file import write_tokens_file
 from tests.browser.page import (
     BROWSER_MARKS,
@@ -225,6 +226,25 @@ async def test_no_shard_is_listed_under_the_error_of_another(api, open_namespace
     assert {error: row["Examples"] for error, row in table.items()} == listed
 
 
+async def test_slow_and_failing_shards_are_listed_beside_their_executors(
+    api, open_namespace, save_screenshot
+):
+    tab = await open_namespace(await create_namespace_with_requests(api))
+    await save_screenshot(tab.page, "requests")
+    assert [[*row.values()] for row in (await read_table(tab, "requests")).values()] == [
+        ["bolt", "e1", "1.00", "30 (50 %)", "1.00 ms", "2.00 ms", "LookupError: <b>no table</b>"],
+        ["acme", "e1", "1.00", "0", "800 ms", "2.00 ms", ""],
+        ["dyna", "e2", "1.00", "0", "300 ms", "300 ms", ""],
+    ]
+    executors = await read_table(tab, "executors")
+    assert (executors["e1"]["Latency"], executors["e2"]["Median shard"]) == ("100 ms", "300 ms")
+    assert executors["e3"]["Failed"] == "–"  # noqa: RUF001
+    await find_shard(tab, "core")
+    await tab.page.wait_for_selector("#detail dd:has-text('not among')")
+    assert "10.0 per second, 30 errors (5.0 %), mean 100 ms" in await read_text(tab, "#detail")
+    assert tab.errors == []
+
+
 async def test_rows_with_equal_loads_keep_their_places(api, open_namespace):
     # The leader lists 100 of these shards.
     loads = {name: {f"{name}-{at:02}": 0.01 for at in range(60)} for name in ("e1", "e2")}
@@ -249,7 +269,8 @@ async def test_rows_with_equal_loads_keep_their_places(api, open_namespace):
 async def test_a_revoked_token_is_no_fault_of_the_node(open_tab, tmp_path):
     tokens = write_tokens_file(tmp_path, viewer={"role": "viewer"}, former={"role": "viewer"})
     former = tokens.bearer("former")
-    async with ready_node_and_client(tokens.settings_toml) as (_, api):
+    settings = cluster_settings(extra_toml=tokens.settings_toml)
+    async with running_nodes(*settings) as (node,), api_client(node) as api:
         tokens.revoke("former")
 
         async def is_rejected():

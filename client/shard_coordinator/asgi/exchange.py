@@ -8,8 +8,10 @@ import contextlib
 import enum
 import logging
 import math
+from http import HTTPStatus
 from typing import Any, Final
 
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import (
     SERVICE_RESTART,
@@ -23,7 +25,7 @@ from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.deadlines import CLEANUP_S
-from shard_coordinator.ownership.activity import ClosedByStop, Use
+from shard_coordinator.ownership.activity import Activity, ClosedByStop, Use
 from shard_coordinator.ownership.load import Busy
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -32,6 +34,9 @@ _log: Final = logging.getLogger("shard_coordinator.asgi")
 _ENDLESS_HINT: Final = (
     "an exit ends a GET after 8 s, so that it can save before it is killed; if this was a download"
     " or a slow page, set `leave_timeout_s`, or declare the real polls with `long_polls`"
+)
+_METHODS: Final = frozenset(
+    ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "WebSocket"]
 )
 _LATE_HINT: Final = "raise `finish_timeout_s` for drains, or `leave_timeout_s` for exits"
 
@@ -69,12 +74,16 @@ class Exchange(Progress, Use):
     _is_presumed_endless = False  # see `stop_waiting_if_endless`
     _closing: asyncio.Task[None] | None = None
     _closed_at = math.inf
+    _responded_at: float | None = None
+    _has_client_left = False  # the server has refused a message
+    _has_parts = False  # its body was sent in several messages
 
     def __init__(self, scope: Scope, send: Send, busy: Busy | None = None) -> None:
         self._scope = scope
         self._task: Any = asyncio.current_task()
         self.busy = busy
         self._send = send
+        self._began_at = lease_now_s()
         if busy is not None:
             busy.__enter__()
 
@@ -112,6 +121,29 @@ class Exchange(Progress, Use):
         return f"background task of {request}" if self.is_complete else request
 
     @property
+    def method(self) -> str:
+        """The HTTP method for the metrics. Clients choose it, so only the usual ones are named."""
+        method: str = self._scope.get("method", "WebSocket")
+        return method if method in _METHODS else "HTTP"
+
+    def latency_s(self, activity: Activity) -> float | None:  # noqa: ARG002
+        """Return the time until its response began, which a slow client does not prolong."""
+        if self._scope["type"] != "http" or record_of(self._scope).is_declared_poll:
+            return None
+        if (self._has_parts or self.is_streaming) and not self.header(b"content-length"):
+            return None
+        return (self._responded_at or lease_now_s()) - self._began_at
+
+    def failure(self, error: BaseException | None) -> str:
+        """A request fails by a status of 500 or more, or by an error before its response's end."""
+        status = (self.first or {}).get("status", 0)
+        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+            return super().failure(error) or f"the response had the status {status}"
+        if error is None or self.is_complete or (self.is_repeatable and self.is_ending):
+            return ""
+        return "" if self._has_client_left else super().failure(error)
+
+    @property
     def is_refused(self) -> bool:
         """Whether the response is a client error, or declines a WebSocket."""
         first = self.first or {}
@@ -128,12 +160,18 @@ class Exchange(Progress, Use):
         if self._is_abandoned:
             raise ConnectionResetError("the shard stopped during the request")
         if self.first is None:
-            self.first = message
+            self.first, self._responded_at = message, lease_now_s()
             if self.busy is not None:
                 self.end_busy()
         elif self._state in _MAY_NOT_SEND:
             raise ClosedByStop("the response was ended because its shard is moving")
-        await self._send(message)
+        elif message.get("more_body"):
+            self._has_parts = True
+        try:
+            await self._send(message)
+        except OSError:
+            self._has_client_left = True
+            raise
         self.last = message
 
     def end_busy(self) -> None:

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.contexts import current_run
 from shard_coordinator._support.green_threads import running_loop
+from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.ownership.progress import BlockRecord, ThreadWait
 from shard_coordinator.ownership.stop_record import StopRecord
 from shard_coordinator.ownership.work import STATE_USE, Work, running_job
@@ -103,6 +104,18 @@ class Use:
         if block.what == STATE_USE:  # a change of two keys needs the second
             return not self.ends_with_stop
         return self.is_work and not (self.is_counted or is_looping)
+
+    def latency_s(self, activity: Activity) -> float | None:
+        """Return how long the client of this ending request has waited, if that means anything."""
+        return activity.age_s(self)
+
+    def failure(self, error: BaseException | None) -> str:
+        """Say why a request that ends with this error has failed, or return ""."""
+        if error is None:
+            return ""
+        if isinstance(error, asyncio.CancelledError | GeneratorExit):  # or else its client has left
+            return "a stop of the shard has interrupted it" if self.is_counted else ""
+        return error_text(error)
 
     def end_in(self, activity: Activity, error: BaseException | None) -> None:  # noqa: ARG002
         """Record that its code has ended, with this error."""

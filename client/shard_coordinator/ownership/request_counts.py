@@ -7,7 +7,7 @@ never forget it, and a finer window would make each request or each report more 
 
 import heapq
 import statistics
-from collections.abc import Callable, Container, Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from msgspec.structs import replace
@@ -20,6 +20,7 @@ LISTED_MAX: Final = 10  # of the slowest shards, and as many of the most failing
 METHODS_MAX: Final = 31
 OTHER_METHOD: Final = "other"  # stands for those beyond that limit
 _METHOD_CHARS_MAX: Final = 128
+_ERROR_CHARS_MAX: Final = 4096  # more than `redacted` reads
 _SHARDS_PER_S: Final = 1_000  # reading them for reports then takes about 0.2 % of the time
 _REUSE_MAX_S: Final = 10.0
 
@@ -50,8 +51,9 @@ class _Counts:
 class RequestCounts:
     """The requests of one executor. Any thread may call `record`, which takes no lock."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
+    def __init__(self, clock: Callable[[], float], is_held: Callable[[str], bool]) -> None:
         self._clock: Final = clock
+        self._is_held: Final = is_held
         self._methods: Final[dict[str, _Counts]] = {}
         self._newer: dict[str, _Counts] = {}  # by key
         self._older: dict[str, _Counts] = {}
@@ -75,7 +77,7 @@ class RequestCounts:
         if error:
             of_shard.errors += 1
             of_method.errors += 1
-            of_shard.error = error
+            of_shard.error = error[:_ERROR_CHARS_MAX]
 
     def _add_shard(self, key: str) -> _Counts:
         return self._newer.setdefault(key, _Counts())
@@ -85,8 +87,8 @@ class RequestCounts:
         is_listed = has_room and method and method.isprintable()
         return self._methods.setdefault(method if is_listed else OTHER_METHOD, _Counts())
 
-    def report(self, held: Container[str]) -> RequestsReport | None:
-        """Describe the requests, and list only `held` shards. None before the first request.
+    def report(self) -> RequestsReport | None:
+        """Describe the requests, and list only shards that are held. None before the first request.
 
         Call this for every heartbeat, because it also ends the generations.
         """
@@ -95,7 +97,7 @@ class RequestCounts:
         if not self._methods:
             return None
         if self._recent is None or now >= self._reuse_until:
-            self._recent = self._read_recent(held, now)
+            self._recent = self._read_recent(now)
             shards = len(self._newer) + len(self._older)
             self._reuse_until = now + min(shards / _SHARDS_PER_S, _REUSE_MAX_S)
         methods = {
@@ -112,7 +114,7 @@ class RequestCounts:
         if now - self._older_since > 2 * GENERATION_S:  # the process was frozen
             self._older, self._older_since = {}, now
 
-    def _read_recent(self, held: Container[str], now: float) -> RequestsReport:
+    def _read_recent(self, now: float) -> RequestsReport:
         by_key = self._older.copy()
         for key, newer in self._newer.copy().items():
             by_key[key] = _Counts.sum_of((by_key[key], newer)) if key in by_key else newer
@@ -122,7 +124,7 @@ class RequestCounts:
             key
             for figures in (means, errors)
             for key in heapq.nlargest(
-                LISTED_MAX, filter(held.__contains__, figures), figures.__getitem__
+                LISTED_MAX, filter(self._is_held, figures), figures.__getitem__
             )
         ]
         return RequestsReport(

@@ -1,7 +1,8 @@
 """The one way into the code that handles a request for a local shard.
 
 `Executor.serve` and `receive`, `Switchboard`, the middleware and a server's own outermost block all
-enter a `Request`. It makes the handler running work, and tells a rejection from an interruption.
+enter a `Request`. It makes the handler running work, tells a rejection from an interruption, and
+counts the request for operators.
 
 `Misdirected` tells a sender that nothing has happened, so the sender repeats the request. But the
 kit also raises it for a later step of a handler, whose earlier steps stay saved. After a step, as
@@ -17,16 +18,23 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 from shard_coordinator._support.contexts import RunContext, current_run
-from shard_coordinator.errors import OutcomeUnknown
+from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import outranks, rank_of_call
-from shard_coordinator.ownership.work import Work, open_work, refusal
+from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal, running_work
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
     from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.router")
+
+# The methods under which requests are counted, besides those of calls and of HTTP.
+SWITCHBOARD: Final = "switchboard"
+BATCH: Final = "batch"
+IN_USE: Final = "in_use"
+_BACKGROUND: Final = "background"
+_IN_CALLERS_CODE: Final = (SWITCHBOARD, BATCH, IN_USE)
 
 _orphans: Final[set[asyncio.Task[object]]] = set()  # an event loop refers to its tasks weakly
 
@@ -46,7 +54,7 @@ class Request(Work):
     `require_admitted` inside it, because the shard stops in another thread.
     """
 
-    __slots__ = ("shard",)
+    __slots__ = ("is_served", "method", "shard")
     is_entry = True
 
     def __init__(
@@ -57,6 +65,7 @@ class Request(Work):
         *,
         what: str = "a request",
         is_whole: bool = False,
+        method: str = SWITCHBOARD,
     ) -> None:
         """Prepare a request, which a stop ends through `use`, or by default like a block.
 
@@ -70,6 +79,24 @@ class Request(Work):
             use.is_whole = is_whole
         super().__init__(shard.activity, use, around)
         self.shard: Final = shard
+        self.method: Final = method
+        self.is_served = True
+        """Whether it is counted. A request that is refused counts where it is repeated."""
+
+    @classmethod
+    def of_block(cls, shard: Shard, block: Block, around: tuple[Work, ...]) -> Request:
+        """Prepare the request of an outermost block.
+
+        It is not counted in a task that outlives the call or the web request that started it,
+        because no client waits for that task. The other ways run in their caller's context, so a
+        server's later requests may follow them there.
+        """
+        for work in running_work.get():
+            if isinstance(work, Request) and work.method not in _IN_CALLERS_CODE:
+                request = cls(shard, block, around, method=_BACKGROUND)
+                request.is_served = False
+                return request
+        return cls(shard, block, around, method=IN_USE)
 
     def require_admitted(self) -> None:
         """Raise `Misdirected` if the shard has closed since the request found it."""
@@ -78,11 +105,26 @@ class Request(Work):
         if not (self.shard.may_act() and outranks(self.activity, rank_of_call(self.around))):
             raise refusal(f"shard {self.shard.key!r} has just stopped")
 
+    def returning[T](self, result: T) -> T:
+        """Pass on a handler's result. One that returns its shard has only looked it up."""
+        self.is_served = result is not self.shard
+        return result
+
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         is_refused_halfway = error is not None and self._is_refused_halfway(error)
+        use, counts = self.use, self.shard._state.requests  # noqa: SLF001 - internal to the kit
+        is_rejected = error is not None and not is_refused_halfway and self._is_rejection(error)
+        if self.is_served and not is_rejected and use is not None and counts is not None:
+            latency_s = use.latency_s(self.activity)
+            counts.record(self.shard.key, self.method, latency_s, use.failure(error))
         super().__exit__(kind, error, trace)
         if is_refused_halfway:
             raise OutcomeUnknown(f"the request has done part of its work: {error}") from error
+
+    def _is_rejection(self, error: BaseException) -> bool:
+        """The program's own `Misdirected` fails a call or a web request. Others are repeated."""
+        is_misdirected = isinstance(error, Misdirected) and self.method in _IN_CALLERS_CODE
+        return is_misdirected or is_refusal(error)
 
 
 class _Handler(Block):
@@ -113,8 +155,8 @@ async def call_handler[T](shard: Shard, handle: Callable[[Shard], Awaitable[T]])
     sender = current_run.get()
     if sender is not None and sender.activity is not shard.activity and not sender.is_in_clean_up:
         return await _call_apart_from(sender, shard, handle)
-    with Request(shard):
-        return await handle(shard)
+    with Request(shard) as request:
+        return request.returning(await handle(shard))
 
 
 async def _call_apart_from[T](
@@ -148,7 +190,7 @@ async def _outcome_of[T](
     try:
         with Request(shard) as request:
             request.require_admitted()
-            return (await handle(shard),)
+            return (request.returning(await handle(shard)),)
     except (Exception, SystemExit) as error:  # noqa: BLE001 - user code
         return error
 

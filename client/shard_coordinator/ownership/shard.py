@@ -18,6 +18,7 @@ from shard_coordinator.ownership.activity import Activity, ShardTaskScope
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.participants import Participants
+from shard_coordinator.ownership.request_counts import RequestCounts
 from shard_coordinator.ownership.requests import Request
 from shard_coordinator.ownership.work import STATE_USE, Work, has_entry, open_work, refusal
 
@@ -136,6 +137,7 @@ class HandleState:
         "on_unused",
         "participants",
         "refuse_memory",
+        "requests",
         "was_prepared",
         "was_told_to_stop",
     )
@@ -156,6 +158,7 @@ class HandleState:
         self.memory: int | None = None
         self.refuse_memory: Callable[[], object] | None = None  # set if the kit measures `memory`
         self.participants: Participants | None = None
+        self.requests: RequestCounts | None = None
         self.handle: Shard | None = None
         self.on_measurement: Callable[[], object] = lambda: None  # called from any thread
         self.on_finish: Callable[[Shard], object] | None = None  # called from any thread
@@ -295,7 +298,8 @@ class Shard:
         if is_last_change:  # but a request that the scope has claimed remains work
             block.is_held = block.may_last or block.is_in_thread
         is_request = current_run.get() is None and not (around and has_entry(around))
-        with Request(self, block, around) if is_request else Work(activity, block, around):
+        request = Request.of_block(self, block, around) if is_request else None
+        with request or Work(activity, block, around):
             # A pause does not apply, because a request that was admitted may begin a block.
             is_open = not activity.is_stopping if scope is None else self._task_admits(scope, block)
             if (is_open and self._is_owned()) or is_last_change or self._admits_late(block, around):
@@ -309,6 +313,8 @@ class Shard:
                 if around or scope is not None:
                     _note_end(block, activity, around, None)
                 return
+            if request is not None:
+                request.is_served = False
         self._refuse(block)
 
     def _task_admits(self, scope: ShardTaskScope, block: Block) -> bool:

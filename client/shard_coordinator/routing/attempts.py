@@ -162,7 +162,7 @@ class Attempts:
                 if here is not None:
                     with Request(target) as request:
                         request.require_admitted()
-                        return here(target)
+                        return request.returning(here(target))
             except errors.Misdirected as error:
                 self.reject(self._as_owner(target), error)
             target = on_loop(self._next())

@@ -19,7 +19,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import Key, as_list, key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.waiters import Waiters, wait_for_change
-from shard_coordinator.ownership.requests import Request
+from shard_coordinator.ownership.requests import BATCH, Request
 from shard_coordinator.routing.attempts import RETRY_MAX_S, RETRY_S
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -86,7 +86,7 @@ class Receiver:
             if (shard := await self.arrival(key, deadline)) is None:
                 return
             try:
-                with Request(shard, is_whole=True):
+                with Request(shard, is_whole=True, method=BATCH):
                     await handle(shard, items)
             except (Exception, SystemExit, asyncio.CancelledError) as error:
                 if is_cancelling():
@@ -130,7 +130,7 @@ class Receiver:
         self, shard: Shard, items: V, handle: Callable[[Shard, V], object]
     ) -> Receipt:
         try:
-            with Request(shard, is_whole=True) as request:
+            with Request(shard, is_whole=True, method=BATCH) as request:
                 request.require_admitted()
                 _check_has_run(handle(shard, items))
         except Exception as error:  # noqa: BLE001 - user code

@@ -168,7 +168,9 @@ class Handlers:
 
     async def _enter(self, call: Incoming, served: Served, shard: Shard) -> _Answer:
         call.phase = Phase.ENTERED
-        with Request(shard, None, (), what=served.what, is_whole=True) as work:
+        with Request(
+            shard, None, (), what=served.what, is_whole=True, method=served.method.name
+        ) as work:
             if call.frame.chain is not None and work.use is not None:
                 work.use.rank = call.frame.chain
             handling: Coroutine[Any, Any, _Answer]

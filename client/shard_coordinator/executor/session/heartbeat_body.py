@@ -40,6 +40,7 @@ class HeartbeatBody:
         self.health_check: HealthCheck | None = None
         self.container: ContainerMemory | None = None
         self.wants_probe: Callable[[], bool] = bool  # asks the readiness check
+        self.sends_requests = False  # an older leader would reject them
         self._profile: Final = profile
         self._runner: Final = runner
         self._monitor: Final = monitor
@@ -74,7 +75,7 @@ class HeartbeatBody:
         """Add the optional fields."""
         runner, waits, other = self._runner, self._runner.waits, self._other_work
         process = self._read_process(now)  # this also updates the capacity
-        failing = runner.failures.report(now)
+        failing, requests = runner.failures.report(now), runner.requests.report()
         for participant in self._participants:
             heartbeat = participant.add_to(heartbeat)
         return replace(
@@ -94,6 +95,7 @@ class HeartbeatBody:
             jobs=heartbeat.jobs if runner.jobs is None else runner.jobs.report(),
             # An empty report says that tasks work here. Plain callbacks cannot tell that.
             failing=failing if runner.failures.is_in_use else UNSET,
+            requests=requests if requests and self.sends_requests else UNSET,
             busy=waits.busy(runner.in_use(), now),
             waiting=waits.waiting(now),
             interrupted=waits.interrupted,
