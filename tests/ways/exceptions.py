@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.ways.programs import requests, tasks
+from tests.ways.programs import commands, requests, tasks, web
 
 STRICT_PROMISES = ("waits", "saved", "whole", "once", "unclean", "reported")
 """Breaking these loses or repeats work, or hides that. Words in the manual are no excuse here."""
@@ -47,6 +47,13 @@ EXCEPTIONS = {
         "workers/running-work.md",
         "If a save exceeds its limit, the next owner starts without it",
         example="stop code / callbacks / drain / hung",
+    ),
+    "a drain shows no short wait": Documented(
+        ("shown",),
+        lambda scene: scene.program in (commands.Command, web.Socket),
+        "draining.md",
+        "It omits the short waits for a WebSocket's message and for a command's exit",
+        example="WebSocket / store / drain / over",
     ),
     "a program measures its own blocks": Documented(
         ("cpu",),

@@ -24,6 +24,7 @@ from shard_coordinator import blocking
 from shard_coordinator._support.user_code.thread_cpu import ThreadCpu
 from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.seeds import seed_test
+from tests.ways import supervisors
 from tests.ways.promises import verdicts_of
 from tests.ways.quiet import wait_until_quiet
 from tests.ways.scenes import SCENES
@@ -43,7 +44,9 @@ def play(scene, folder, patch):
     patch.setattr(blocking, "_current", None)  # a new event loop
     _played.append(world := World(scene, folder))
     loop_thread = blocking._loop()
-    _wait_for_new_threads(patch)
+    _advance_only_when_quiet(patch, has_processes=scene.program.starts_processes)
+    if scene.program.starts_processes:
+        supervisors.use_virtual_time(patch, loop_thread._loop, folder)
     _record_cpu(patch, world.record)
 
     performance = loop_thread.start(perform(world))
@@ -58,11 +61,11 @@ def play(scene, folder, patch):
     return world.record
 
 
-def _wait_for_new_threads(patch):
+def _advance_only_when_quiet(patch, *, has_processes):
     older_threads = set(threading.enumerate())
 
     def real_wait_s(_time):
-        wait_until_quiet(older_threads)
+        wait_until_quiet(older_threads, has_processes=has_processes)
         return 0.0
 
     patch.setattr(VirtualTime, "_real_wait_s", real_wait_s)

@@ -8,20 +8,25 @@ The kernel knows which threads can run, so this module asks it.
 import threading
 import time
 
+from shard_coordinator.command import kernel
 
-def wait_until_quiet(ignored_threads):
-    """Return once no other thread could run, in two looks in a row."""
+
+def wait_until_quiet(ignored_threads, *, has_processes):
+    """Return once no other thread or child process could run, in two looks in a row."""
     quiet_looks = 0
     while quiet_looks < 2:
         threads = [one for one in threading.enumerate() if one not in ignored_threads]
-        if any(can_run(f"/proc/self/task/{one.native_id}") for one in threads):
+        folders = [f"/proc/self/task/{one.native_id}" for one in threads]
+        if has_processes:
+            folders += [f"/proc/{pid}" for pid in kernel.descendants()]
+        if any(map(_can_run, folders)):
             quiet_looks = 0
             time.sleep(0.0002)
         else:
             quiet_looks += 1
 
 
-def can_run(proc_folder):
+def _can_run(proc_folder):
     try:
         with open(f"{proc_folder}/stat", "rb", buffering=0) as file:  # noqa: PTH123 - it is faster
             state = file.read(512).rpartition(b") ")[2][:1]

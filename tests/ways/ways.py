@@ -2,7 +2,7 @@
 
 from dataclasses import dataclass, replace
 
-from tests.ways.programs import calls, jobs, lifecycle, requests, senders, tasks, web
+from tests.ways.programs import calls, commands, jobs, lifecycle, requests, senders, tasks, web
 from tests.ways.programs.base import Program
 from tests.ways.setups import (
     AT_SHARD,
@@ -54,6 +54,7 @@ WAYS = [
     Way("task's Stored.use", tasks.UseInTask, STORES),
     Way("task's transaction", tasks.TransactionInTask, (STORE,)),
     Way("generator's task", tasks.GeneratorTask, (AT_SHARD, GENERATOR)),
+    *both("command", commands.Command, (STORE, OWN_FINALLY)),
     *both("job", jobs.Job, FOR_ALL_WORK),
     *both("job's transaction", jobs.TransactionInJob, (STORE,)),
     *both("schedule", jobs.Schedule, (AT_SHARD,)),

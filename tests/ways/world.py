@@ -94,6 +94,10 @@ class World:
         self._tasks.add(task := self._loop.create_task(work, context=contextvars.Context()))
         return task
 
+    def call_soon(self, function, *args):
+        """Call a function on the event loop. Any thread may ask for that."""
+        self._loop.call_soon_threadsafe(function, *args, context=contextvars.Context())
+
     def blocking(self, function):
         """Return a coroutine function as a function that a thread can call."""
 
@@ -124,7 +128,7 @@ class World:
                     outcome = function(*args, **options), None
             except BaseException as error:  # noqa: BLE001 - the caller gets it
                 outcome = None, error
-            self._loop.call_soon_threadsafe(ended.set_result, outcome)
+            self.call_soon(ended.set_result, outcome)
 
         threading.Thread(target=serve, daemon=True, context=contextvars.Context()).start()
         result, error = await asyncio.shield(ended)

@@ -30,6 +30,7 @@ class Program:
     is_called_by_a_shard = False
     is_transaction = False
     needs_key_list = False
+    starts_processes = False
     stops_itself = False
 
     @classmethod
