@@ -4,14 +4,37 @@ import re
 
 import pytest
 
+from tests.planted.runner import BUGS
 from tests.ways.exceptions import EXCEPTIONS, STRICT_PROMISES
-from tests.ways.promises import PROMISES
+from tests.ways.promises import HOLDS, PROMISES
 from tests.ways.runner import ROOT, Runner
 from tests.ways.scenes import SCENES, quick_scenes
 from tests.ways.unrepaired import UNREPAIRED
 from tests.ways.ways import WAYS
 
 ROWS = [(way, setup) for way in WAYS for setup in way.setups]
+CONTROLS = {
+    "waits": "receive / store / drain / short",
+    "saved": "plain job / @shard / drain / short",
+    "whole": "job's transaction / store / drain / over",
+    "alone": "in_use / @shard / lease / over",
+    "unclean": "job / store / drain / over",
+    "clean": "job / store / drain / short",
+    "reported": "job / store / drain / over",
+    "once": "receive / @shard / drain / over",
+    "told": "job / store / drain / watching",
+    "moves": "task / store / balance / stream",
+    "shown": "job / store / drain / over",
+    "cpu": "job / store / none / cpu",
+    "use": "in_use / @shard / none / use",
+    "error": "task / store / none / OSError",
+    "contained": "task / store / none / OSError",
+    "context": "plain job / @shard / none / context",
+    "wrapped": "plain receive / store / none / wrapped",
+    "django": "plain job / store / none / django",
+    "flask": "plain job / store / none / flask",
+}
+"""For each promise, a scene in which a planted bug breaks it."""
 
 
 @pytest.fixture(scope="module")
@@ -43,6 +66,19 @@ def test_a_way_keeps_its_promises_in_all_scenes(runner, way, setup):
     assert scenes
     faults = faults_in(runner.play(scenes))
     assert not faults, faults
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("promise", PROMISES)
+def test_a_promise_holds_in_its_control(runner, promise):
+    [result] = runner.play([SCENES[CONTROLS[promise]]])
+    # Without a verdict, this raises another error, which does not count as catching a bug.
+    assert result.verdicts[promise] == HOLDS, result.record
+
+
+def test_each_promise_has_a_planted_bug():
+    test = f"tests/ways/test_ways.py::{test_a_promise_holds_in_its_control.__name__}"
+    assert {f"{test}[{promise}]" for promise in PROMISES} <= {bug.check for bug in BUGS.values()}
 
 
 @pytest.mark.heavy
