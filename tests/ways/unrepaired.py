@@ -1,7 +1,6 @@
 """The cells that still fail. This list is temporary: never add to it."""
 
 _BY_WAY = {
-    "plain command": "reported",
     "start": "error contained",
     "plain start": "context",
     "stop code": "contained",
