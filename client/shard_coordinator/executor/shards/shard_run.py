@@ -50,6 +50,9 @@ class ScheduledJobs(Protocol):
     def follow_version(self, key: str, *, restarts: bool) -> None:
         """Read the schedules of a shard whose key has a new version."""
 
+    def precede_stop_code(self, shard: Shard) -> None:
+        """Note that the shard's generator or `on_stop` now saves, and waits for no run."""
+
     async def stop(self, shard: Shard) -> None:
         """Return once the shard may be released. Its other code has stopped."""
 
