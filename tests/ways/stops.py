@@ -54,7 +54,7 @@ async def _unpark(world):
 
 
 async def _wait_until_idle(_world):
-    """The executor has a short `idle_timeout_s`."""
+    """The executor has a short `idle_timeout_s`. For "sleep", it also has a `wake_in`."""
 
 
 async def _finish(world):
@@ -96,6 +96,14 @@ STOPS = [
     Stop("exit", _exit, tuple(DURING_A_STOP), may_be_clean=True),
     Stop("park", _park, _WITH_A_LIMIT, _unpark, may_be_clean=True, needs_cordon=True),
     Stop("idle", _wait_until_idle, _WITHOUT_A_LIMIT, _create, has_limit=False, needs_cordon=True),
+    Stop(
+        "sleep",
+        _wait_until_idle,
+        _WITHOUT_A_LIMIT,
+        may_be_clean=True,
+        has_limit=False,
+        needs_cordon=True,
+    ),
     Stop("finish", _finish, _WITH_A_LIMIT, _create, grace_s=5, needs_cordon=True),
     Stop("version", _raise_version, _WITH_A_LIMIT, needs_key_list=True),
     Stop(

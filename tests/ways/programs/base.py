@@ -4,13 +4,14 @@ import asyncio
 
 from shard_coordinator import LoadRecorder, Switchboard, blocking
 from tests.ways.bodies import UserCode
-from tests.ways.record import NAMESPACE
+from tests.ways.record import KEY, NAMESPACE
 from tests.ways.setups import OWN_FINALLY, States
 
 FINISH_S = 12.0
 """Replaces the default `finish_timeout_s` of 5 minutes. The default of 5 s is left alone."""
 IDLE_S = 10.0
 """The `idle_timeout_s` with the body "use"."""
+WAKE_S = 1.5
 
 
 class Program:
@@ -58,7 +59,7 @@ class Program:
             options["finish_timeout_s"] = FINISH_S
         if scene.stop.needs_key_list:
             options |= {"keys": self.list_keys, "keys_interval_s": 0.5}
-        if self.is_first and scene.stop.name == "idle":
+        if self.is_first and scene.stop.name in ("idle", "sleep"):
             options["idle_timeout_s"] = 2.0
         if self.is_first and scene.body == "use":
             options["idle_timeout_s"] = IDLE_S
@@ -68,6 +69,10 @@ class Program:
 
     def register(self, executor):
         """Register the way's functions, before the executor is entered."""
+
+    def register_wake(self, registry):
+        if self.is_first and self.scene.stop.name == "sleep":
+            registry.wake_in(lambda shard: WAKE_S if shard.key == KEY else None)
 
     async def call(self, key):
         """Make one request, and return None or a `BatchResult`. Any text describes a failure."""
@@ -116,6 +121,7 @@ class Program:
             self.executor.shard(self.states.generator)
         self._register_task()
         self.register(self.executor)
+        self.register_wake(self.executor)
         async with self.executor:
             joined.set_result(name)
             await self.must_leave.wait()

@@ -9,10 +9,13 @@ _HOUR_S = 3600
 class Job(Program):
     role = "job"
     has_long_limit = True
+    wakes = None
 
     def register(self, registry):
         runs_once = self.scene.has_stop or self.scene.body == "use"
-        registry.job(every=_HOUR_S if runs_once else 2, name="job")(self.function())
+        registry.job(every=_HOUR_S if runs_once else 2, name="job", wakes=self.wakes)(
+            self.function()
+        )
 
     def function(self):
         """Return the job. The kit reads its parameters to decide what it gets."""
@@ -32,6 +35,14 @@ class Job(Program):
         if self.scene.setup.is_state_option:
             return plain_job_with_state if self.is_plain else job_with_state
         return plain_job if self.is_plain else job
+
+
+class WakingJob(Job):
+    wakes = True
+
+    @classmethod
+    def allows(cls, scene):
+        return scene.body != "use"  # its runs are no use
 
 
 class TransactionInJob(Job):

@@ -10,7 +10,7 @@ import anyio.to_thread
 
 from shard_coordinator.asgi import Jobs, ShardMiddleware
 from tests.ways.programs.base import Program
-from tests.ways.programs.jobs import Job
+from tests.ways.programs.jobs import Job, WakingJob
 from tests.ways.record import NAMESPACE, OTHER
 
 
@@ -23,7 +23,8 @@ class _Worker(Program):
         return not scene.stop.needs_key_list and scene.stop.name != "kill"
 
     def web_options(self):
-        return {}
+        self.register_wake(jobs := Jobs())
+        return {"jobs": jobs} if self.scene.stop.name == "sleep" else {}
 
     async def run_executor(self, joined):
         if not self.is_first:
@@ -119,13 +120,26 @@ class WebJob(_Worker, Job):
 
     @classmethod
     def allows(cls, scene):
-        can_end = scene.stop.name in ("idle", "finish") or scene.body == "use"
+        can_end = scene.stop.name in ("idle", "sleep", "finish") or scene.body == "use"
         # A key of `always` never ends, and a web worker has no Flask application.
         return super().allows(scene) and not can_end and scene.body != "flask"
 
     def web_options(self):
         self.register(jobs := Jobs())
         return {"jobs": jobs, "always": lambda: list(self.world.listed)}
+
+
+class WakingWebJob(_Worker, WakingJob):
+    """It needs no `always`."""
+
+    @classmethod
+    def allows(cls, scene):
+        return super().allows(scene) and scene.body not in ("flask", "use")
+
+    def web_options(self):
+        self.register(jobs := Jobs())
+        self.register_wake(jobs)
+        return {"jobs": jobs}
 
 
 class Socket(_Worker):

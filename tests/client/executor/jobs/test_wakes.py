@@ -89,10 +89,11 @@ async def test_a_run_is_owed_until_one_succeeds():
 
 
 async def test_an_early_lookup_counts_as_a_use():
-    async with used_once({"bill": HOURLY}) as (cluster, _, runs), cluster.router() as router:
-        await cluster.run_jobs(1.5 * 3600)
+    jobs = {"bill": HOURLY, "report": {"cron": "30 10 * * *", "wakes": True}}
+    async with used_once(jobs) as (cluster, _, runs), cluster.router() as router:
+        await cluster.run_jobs(1.25 * 3600)
         await router.lookup("k")
-        await cluster.run_jobs(DAY_S)
+        await cluster.run_jobs(1.1 * 3600)
         assert runs == ["bill 60", "bill 120"]
 
 
