@@ -16,7 +16,7 @@ class Ask(Program):
             await self.code.run(shard)
 
         def handle_plain(shard, _request):
-            self.code.run_plain(shard)
+            return self.code.run_plain(shard)
 
         executor.serve(PIECE)(handle_plain if self.is_plain else handle)
 
@@ -37,6 +37,6 @@ class TransactionInCall(Ask):
 
         def handle_plain(shard, _request, stored):
             with stored.transaction() as value:
-                self.code.run_plain(shard, value)
+                return self.code.run_plain(shard, value)
 
         executor.serve(PIECE)(handle_plain if self.is_plain else handle)

@@ -1,0 +1,1 @@
+"""Typed calls, from `Router.ask` to the handlers of `Executor.serve`."""

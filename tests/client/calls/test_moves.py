@@ -1,0 +1,178 @@
+"""Calls through drains, exits, kills and outages, also calls from one key to another."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from shard_coordinator import CallFailed, OutcomeUnknown, Switchboard, TimedOut
+from tests.client.calls.fleet import Work, work
+
+
+async def stop(fleet, how, executor):
+    if how == "exit":
+        await executor.leave()
+    else:
+        await fleet.cluster.operator().drain_executor("test", executor.name, reason="test")
+        await fleet.cluster.until(lambda: not executor.running(), within_s=400)
+
+
+@pytest.mark.parametrize("how", ["drain", "exit"])
+@pytest.mark.parametrize(
+    "paths", [["x"], ["xy"], ["xzx"], ["xy", "yx"], ["xzy", "yzx", "zxz"]], ids=str
+)
+@pytest.mark.heavy
+async def test_keys_that_call_each_other_move_without_a_failure_or_a_stall(fleet, how, paths):
+    old, _ = await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a", "y": "a", "z": "b"})
+    calls, began_at = [], fleet.cluster.now()
+    for number in range(100):
+        if number == 10:
+            stopping = asyncio.create_task(stop(fleet, how, old))
+        key, *then = paths[number % len(paths)]
+        calls.append(fleet.start(key, Work(10 * number, 0.1, then=then)))
+        await asyncio.sleep(0.04)
+    assert set(await asyncio.gather(*calls)) == {"a", "b"}
+    await stopping
+    assert fleet.begun == fleet.ended
+    assert set(fleet.begun.values()) == {1}
+    assert fleet.cluster.now() - began_at < 7
+
+
+@pytest.mark.parametrize("how", ["drain", "exit"])
+@pytest.mark.parametrize("way", ["task", "job"])
+async def test_the_block_of_a_task_or_job_can_call_its_own_closed_shard(fleet, how, way):
+    outcomes = []
+
+    async def step(shard):
+        await asyncio.sleep(3)
+        outcomes.append(await fleet.router.ask(shard.key, work, Work(), timeout_s=2))
+
+    async def run(shard):
+        while True:
+            with shard.in_use():
+                await step(shard)
+
+    async def answer(_shard, _request):
+        await asyncio.sleep(1.5)
+        return "done"
+
+    executors = [fleet.executor(name) for name in "ab"]
+    for executor in executors:
+        executor.serve(work)(answer)
+        if way == "task":
+            executor.task(run)
+        else:
+            executor.job(every=5)(step)
+        await fleet.enter(executor)
+    await fleet.cluster.place({"x": "a"})
+    await fleet.cluster.until(lambda: outcomes)
+    await fleet.cluster.until(executors[0].owned("x").activity.work)
+    others = [fleet.start("x", Work())]  # an exit closes a shard whose request takes a second
+    await fleet.cluster.settle()
+    await stop(fleet, how, executors[0])
+    assert outcomes == ["done"] * 2
+    assert await asyncio.gather(*others) == ["done"]
+
+
+async def test_a_steady_stream_of_calls_from_one_block_does_not_hold_up_an_exit(fleet):
+    old, _ = await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a", "y": "b"})
+    calls = []
+    with fleet.executors["b"].owned("y").in_use():
+        for number in range(60):
+            if number == 5:
+                leaving = asyncio.create_task(old.leave())
+            calls.append(fleet.start("x", Work(number, 1.5)))
+            await asyncio.sleep(0.2)
+        assert leaving.done()
+        assert set(await asyncio.gather(*calls)) == {"a", "b"}
+
+
+@pytest.mark.parametrize("entry", ["call", "call_many"])
+async def test_an_exit_loses_no_transfer_between_the_local_keys_of_a_switchboard(fleet, entry):
+    old, _ = await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a", "y": "a"})
+    switchboard, counts = Switchboard(old, fleet.router), Counter()
+
+    async def credit(*_):
+        counts["credits"] += 1
+
+    async def forward(_address, batch):
+        await credit()
+        return list(batch)
+
+    async def transfer(payer, payee, check_s):
+        async def debit(_shard):
+            await asyncio.sleep(check_s)
+            counts["debits"] += 1
+            if entry == "call":
+                await switchboard.call(payee, credit, credit, timeout_s=30)
+            else:
+                await switchboard.call_many({payee: None}, credit, forward)
+
+        await switchboard.call(payer, debit, None)
+
+    transfers = asyncio.gather(transfer("x", "y", 3), transfer("y", "x", 3.1))
+    await fleet.cluster.advance(0.1)
+    began_at = fleet.cluster.now()
+    await old.leave()
+    await transfers
+    assert counts == {"debits": 2, "credits": 2}
+    assert fleet.cluster.now() - began_at < 5
+
+
+@pytest.mark.heavy
+async def test_a_drain_waits_for_a_handler_as_long_as_for_a_tasks_block(fleet):
+    old, _ = await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a"})
+    long, endless = (
+        fleet.start("x", Work(1, 200), timeout_s=900),
+        fleet.start("x", Work(2, 800), timeout_s=900),
+    )
+    await fleet.cluster.settle()
+    await stop(fleet, "drain", old)
+    assert await long == "a"
+    assert type(await endless) is CallFailed
+    assert fleet.begun == {1: 1, 2: 1}
+
+
+async def test_a_kill_leaves_only_the_calls_in_progress_unknown(fleet):
+    await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a"})
+    running = fleet.start("x", Work(1, 1))
+    await fleet.cluster.until(lambda: fleet.begun)
+    await fleet.cluster.kill("a")
+    hurried, patient = fleet.start("x", Work(2), timeout_s=2), fleet.start("x", Work(3))
+    assert [type(await running), type(await hurried), await patient] == [
+        OutcomeUnknown,
+        TimedOut,
+        "b",
+    ]
+    assert (fleet.begun, fleet.ended) == ({1: 1, 3: 1}, {3: 1})
+
+
+async def test_an_owner_that_has_lost_its_lease_takes_no_call(fleet):
+    await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a"})
+    old = fleet.executors["a"].owned("x")
+    fleet.cluster.cut("a")
+    await fleet.cluster.until(lambda: not old.may_act())
+    assert await fleet.start("x", Work()) == "b"
+    fleet.cluster.heal("a")
+
+
+async def test_a_replacement_with_the_same_name_gets_the_calls(fleet):
+    first = await fleet.add("a")
+    assert await fleet.start("x", Work(1)) == "a"
+    await first.leave()
+    waiting = fleet.start("x", Work(2))
+    await fleet.add("a")
+    assert await waiting == "a"
+    assert fleet.begun == {1: 1, 2: 1}
+
+
+async def test_a_service_keeps_its_own_address_while_it_adopts_calls(fleet):
+    await fleet.add("a", address="10.0.0.5:80")
+    assert await fleet.router.ask("x", work, Work()) == "a"
+    assert (await fleet.router.lookup("x")).address == "10.0.0.5:80"

@@ -1,0 +1,176 @@
+"""An answered change is saved, and a read shows no change that may be lost."""
+
+import asyncio
+import copy
+
+import pytest
+
+from shard_coordinator import (
+    CallFailed,
+    FencedOut,
+    Method,
+    OutcomeUnknown,
+    Overloaded,
+    Stored,
+    Unavailable,
+)
+from tests.client.calls.fleet import ClosedError
+
+add = Method[int, list[int]]("add", raises=(ClosedError,))
+read = Method[None, list[int]]("read", read_only=True)
+
+
+class Database:
+    """A write takes a second, and waits while `is_up` is clear."""
+
+    def __init__(self):
+        self.rows, self.commits, self.error, self.reads = {}, 0, None, 0
+        self.is_up = asyncio.Event()
+        self.is_up.set()
+
+    async def load(self, _shard, key):
+        return copy.copy(self.rows.get(key, []))
+
+    async def save_many(self, changes):
+        await asyncio.sleep(1)
+        await self.is_up.wait()
+        if self.error is not None:
+            raise self.error
+        self.commits += 1
+        self.rows |= {change.key: copy.copy(change.value) for change in changes}
+
+    def change(self, value, number):
+        value.append(number)
+        if number < 0:
+            raise ClosedError("x")
+        return value
+
+
+async def serve(fleet, form, **limits):
+    database = Database()
+    store = Stored(database.load, save_many=database.save_many, **{"save_within_s": 5, **limits})
+
+    async def open_store(shard):
+        async with store.open(shard):
+            yield
+
+    executor = fleet.executor("a", state=open_store if form == "use" else store)
+
+    async def add_to_state(_shard, number, state):
+        return database.change(state, number)
+
+    def add_in_thread(_shard, number, state):
+        return database.change(state, number)
+
+    async def add_in_transaction(_shard, number, stored):
+        async with stored.transaction() as value:
+            value.append(number)
+        return database.change(copy.copy(stored.value[:-1]), number)
+
+    async def add_in_use(shard, number):
+        async with store.use(shard) as stored:
+            return database.change(stored.value, number)
+
+    async def read_state(_shard, _request, state):
+        database.reads += 1
+        return state
+
+    async def read_in_use(shard, _request):
+        async with store.use(shard) as stored:
+            return stored.value
+
+    handlers = {"state": add_to_state, "thread": add_in_thread, "transaction": add_in_transaction}
+    executor.serve(add)(handlers.get(form, add_in_use))
+    executor.serve(read)(read_in_use if form == "use" else read_state)
+    await fleet.enter(executor)
+    await fleet.cluster.place({"x": "a"})
+    return database
+
+
+@pytest.mark.parametrize("form", ["state", "thread", "transaction", "use"])
+async def test_a_value_or_a_declared_error_is_sent_after_the_save(fleet, form):
+    database = await serve(fleet, form)
+    assert await fleet.router.ask("x", add, 1) == database.rows["x"] == [1]
+    assert type(await fleet.start("x", -1, add)) is ClosedError
+    assert database.rows["x"] == [1, -1]
+
+
+async def test_many_keys_and_many_calls_share_a_commit(fleet):
+    database = await serve(fleet, "state")
+    keys = [f"k{number}" for number in range(50)]
+    await fleet.router.ask_many(dict.fromkeys(keys, 0), add)
+    database.commits = 0
+    await asyncio.gather(*(fleet.router.ask_many(dict.fromkeys(keys, n), add) for n in (1, 2, 3)))
+    assert all(sorted(database.rows[key]) == [0, 1, 2, 3] for key in keys)
+    assert database.commits <= 3
+
+
+async def test_an_answer_shows_no_change_that_was_made_during_its_save(fleet):
+    database = await serve(fleet, "state")
+    first = fleet.start("x", 1, add)
+    await fleet.cluster.advance(0.5)
+    second = fleet.start("x", 2, add)
+    assert await first == database.rows["x"] == [1]
+    assert await second == [1, 2]
+
+
+@pytest.mark.parametrize("form", ["state", "use"])
+async def test_a_save_that_is_not_confirmed_is_unknown_and_then_refuses_calls(fleet, form):
+    database = await serve(fleet, form)
+    database.is_up.clear()
+    assert type(await fleet.start("x", 1, add)) is OutcomeUnknown
+    await fleet.cluster.advance(2)
+    # A handler that loads its key itself has begun by then.
+    assert type(await fleet.start("x", 2, add)) is (Unavailable if form == "state" else CallFailed)
+    database.is_up.set()
+    await fleet.cluster.advance(5)
+    assert database.rows["x"] == [1]
+
+
+async def test_a_change_that_the_fence_rejects_is_no_success(fleet):
+    database = await serve(fleet, "state", fenced=True)
+    database.error = FencedOut("newer owner", epoch=1, highest=2)
+    assert (type(await fleet.start("x", 1, add)), database.rows) == (OutcomeUnknown, {})
+    database.error = None
+
+
+async def test_a_value_that_cannot_be_saved_fails_its_call(fleet):
+    database = await serve(fleet, "state")
+    database.change = lambda value, _number: value.append(lambda: None) or []
+    error = await fleet.start("x", 1, add)
+    assert (type(error), error.reason, database.rows) == (CallFailed, "not_saved", {})
+
+
+@pytest.mark.parametrize("form", ["state", "use"])
+async def test_a_read_waits_only_for_a_change_that_another_call_waits_for(fleet, form):
+    database = await serve(fleet, form)
+    began_at = fleet.cluster.now()
+    assert await fleet.router.ask("x", read, None) == []
+    assert (fleet.cluster.now() - began_at < 0.5, database.commits) == (True, 0)
+    for delay_s in (0, 0.5):  # before and after the write has begun
+        writing = fleet.start("x", 1, add)
+        await asyncio.sleep(delay_s)
+        assert await fleet.router.ask("x", read, None) == database.rows["x"]
+        await writing
+
+
+async def test_a_read_behind_a_write_that_hangs_does_not_begin(fleet):
+    database = await serve(fleet, "state")
+    database.is_up.clear()
+    writing = fleet.start("x", 1, add)
+    await fleet.cluster.advance(2)
+    assert type(await fleet.start("x", None, read, timeout_s=3)) is Overloaded
+    database.is_up.set()
+    await writing
+    await fleet.cluster.settle()
+    assert database.reads == 0
+
+
+@pytest.mark.parametrize("option", ["respond_before_save", "show_unsaved"])
+async def test_the_stores_options_end_the_waits(fleet, option):
+    database = await serve(fleet, "state", **{option: True})
+    writing = fleet.start("x", 1, add)
+    await fleet.cluster.advance(0.5)
+    assert writing.done() is (option == "respond_before_save")
+    assert (await fleet.router.ask("x", read, None), database.rows) == ([1], {})
+    await writing
