@@ -40,8 +40,10 @@ def most_failing_shard(figures: Figures) -> str | None:
     return f"{shard['key']}:{_failed(shard)}" if shard else None
 
 
-def comparison(shard: Figures | None, executor: Figures) -> list[list[str]]:
+def comparison(shard: Figures | None, executor: Figures | None) -> list[list[str]]:
     """Return the lines that put a shard's requests beside those of its executor."""
+    if executor is None:
+        return [["REQUESTS", "its executor reports none, or is silent"]]
     lines = [
         ["REQUESTS", f"in the last {executor['window_s']:.0f}s"],
         ["this shard", _describe(shard) if shard else _NOT_LISTED],

@@ -28,18 +28,22 @@ _REUSE_MAX_S: Final = 10.0
 class _Counts:
     """Some requests that have ended."""
 
-    __slots__ = ("count", "error", "errors", "max_s", "timed", "total_s")
+    __slots__ = ("error", "errors", "max_s", "timed", "total_s", "untimed")
 
     def __init__(self) -> None:
-        self.count = self.errors = self.timed = 0
+        self.timed = self.untimed = self.errors = 0
         self.total_s = self.max_s = 0.0
         self.error = ""
+
+    @property
+    def count(self) -> int:
+        return self.timed + self.untimed
 
     @classmethod
     def sum_of(cls, parts: Iterable[_Counts]) -> _Counts:
         total = cls()
         for part in parts:
-            total.count += part.count
+            total.untimed += part.untimed
             total.errors += part.errors
             total.timed += part.timed
             total.total_s += part.total_s
@@ -65,9 +69,10 @@ class RequestCounts:
         """Count a request that has ended. A long poll, a stream or a socket has no duration."""
         of_shard = self._newer.get(key) or self._add_shard(key)
         of_method = self._methods.get(method) or self._add_method(method)
-        of_shard.count += 1
-        of_method.count += 1
-        if duration_s is not None:
+        if duration_s is None:
+            of_shard.untimed += 1
+            of_method.untimed += 1
+        else:
             of_shard.timed += 1
             of_shard.total_s += duration_s
             of_method.timed += 1

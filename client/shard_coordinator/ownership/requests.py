@@ -112,11 +112,11 @@ class Request(Work):
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         is_refused_halfway = error is not None and self._is_refused_halfway(error)
-        use, counts = self.use, self.shard._state.requests  # noqa: SLF001 - internal to the kit
+        use, state = self.use, self.shard._state  # noqa: SLF001 - internal to the kit
         is_rejected = error is not None and not is_refused_halfway and self._is_rejection(error)
-        if self.is_served and not is_rejected and use is not None and counts is not None:
+        if self.is_served and not is_rejected and use is not None and state.requests is not None:
             latency_s = use.latency_s(self.activity)
-            counts.record(self.shard.key, self.method, latency_s, use.failure(error))
+            state.requests.record(state.key, self.method, latency_s, use.failure(error))
         super().__exit__(kind, error, trace)
         if is_refused_halfway:
             raise OutcomeUnknown(f"the request has done part of its work: {error}") from error

@@ -47,7 +47,7 @@ async def test_the_lists_name_the_slow_tenant_the_failing_tenant_and_the_slow_ho
     assert "this shard 1.00/s, 0 failed (0.0%), mean latency 800ms, highest 800ms" in shown
     assert "its executor 10.00/s, 30 failed (5.0%), mean latency 100ms" in shown
     assert "not among its executor's slowest" in (await run("shard show core")).out
-    assert "REQUESTS" not in (await run("shard show idle")).out
+    assert "its executor reports none" in (await run("shard show idle")).out
 
 
 @pytest.mark.heavy

@@ -296,3 +296,19 @@ def test_a_slow_attempt_after_a_failure_shows_no_recovery(e4_backed_off):
     failure = TaskFailures(count=1, for_s=10.0, ran_s=25.0, running_s=10.0)
     world.run_for(30).executors["e4"].task_failures = {"0": failure}
     assert result_of(world.run_for(10)).backed_off == ["e4"]
+
+
+@pytest.mark.parametrize("has_election", [False, True])
+def test_a_finished_drain_stays_finished_when_all_executors_leave(world, has_election):
+    assert result_of(begin_drain(world).run_for(6)).result == "ok"
+    for name in ("e2", "e3"):
+        world.stop_and_leave(name)
+    if has_election:
+        restart_leader(world)
+    assert result_of(world.run_for(15)).result == "ok"
+
+
+def test_moved_shards_whose_owners_have_crashed_are_counted_as_ownerless(world):
+    begin_drain(world).run_for(6).crash("e2", "e3")
+    result = result_of(world.run_for(8))
+    assert result.failing == result.ownerless == 4

@@ -64,3 +64,16 @@ def test_the_shards_of_an_executor_without_its_store_have_the_stores_error():
     send_heartbeat(world, "e1", traffic=TrafficReport(store_failing_s=3, store_error="down"))
     (key,) = all_failing_keys(world.namespace, world.soft_state)
     assert last_error(world.soft_state, world.namespace.shards[key], 9) == ("down", "e1", 9)
+
+
+@pytest.mark.parametrize(
+    ("count", "expected"),
+    [(3, [f"job 1000{at} failed" for at in range(3)]), (4, ["job <id> failed"])],
+)
+def test_a_group_quotes_no_error_that_only_one_of_its_shards_has(count, expected):
+    soft = World(executors=0, shards=1).soft_state
+    for at in range(count):
+        soft.errors.record(str(at), "e1", f"job 1000{at} failed", at_ms=0)
+    groups = group_by_error(soft, (Shard(str(at)) for at in range(count)))
+    assert [group.error for group in groups] == expected
+    assert groups[0].first_error == "job 10000 failed"

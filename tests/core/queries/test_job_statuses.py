@@ -116,3 +116,28 @@ def test_lateness_names_a_run_only_if_it_is_long(age_s, reason):
     soft = SimpleNamespace(jobs=tracker)
     (finding,) = late_jobs(SimpleNamespace(namespace=namespace, soft=soft, now=0))
     assert (finding.reason, "sync of shard a" in finding.message) == (reason, bool(reason))
+
+
+def ran(period_s, ago_s, **fields):
+    """The record of a job whose next run was due `ago_s` ago, a period after its last."""
+    next_ms = NOW_MS - 1000 * ago_s
+    return JobRecord("sync", next_ms, due_ms=next_ms - 1000 * period_s, **fields)
+
+
+@pytest.mark.parametrize(
+    ("record", "report", "in_s"),
+    [
+        (ran(10, 27), JobReport(), 3),
+        (ran(10, 30), JobReport(running={"a": 0.1}), 10),
+        (ran(10, -4), JobReport(), 4),
+        (ran(500, 27, error="x", error_ms=NOW_MS), JobReport(period_s=10), 3),
+        (ran(10, 27), JobReport(overdue={"a": 27}), -27),
+        (ran(10, 27), None, -27),  # nothing says that the runs since then have happened
+        (ran(3600, 5), JobReport(), -5),  # it waits for a slot
+    ],
+)
+def test_the_next_run_of_a_frequent_job_follows_its_period(record, report, in_s):
+    jobs = {} if report is None else {"sync": report}
+    by_key = {one.shard.key: one for one in statuses(*tracked(jobs, a=record, p=record))}
+    assert by_key["a"].next_ms == NOW_MS + 1000 * in_s
+    assert by_key["p"].next_ms == OFF_MS

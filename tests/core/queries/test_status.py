@@ -13,7 +13,12 @@ import pytest
 from coordinator.core.balancing.decisions.planner_input import build_planner_input
 from coordinator.core.model.policy import BalanceBy
 from coordinator.core.planner import run_to_completion
-from coordinator.core.queries.status import all_executor_stats, executor_stats, shard_stats
+from coordinator.core.queries.status import (
+    all_executor_stats,
+    executor_stats,
+    load_ranks,
+    shard_stats,
+)
 from coordinator.core.state_machine import ClusterState
 from coordinator.core.tracking.intake import record_heartbeat
 from coordinator.core.tracking.soft_state import SoftState
@@ -112,3 +117,8 @@ def test_a_query_does_not_hash_a_large_namespace(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr("coordinator.core.queries.status.HASHED_MAX", 5)
     state = state_with(executors=3, shards=6)
     assert balance_status(namespace_of(state), new_soft_state(state), NOW, AT_MS).hashed is None
+
+
+def test_loads_that_differ_only_by_rounding_have_the_same_rank():
+    low, equal, high = load_ranks([0.3, 0.1 + 0.2, 0.30001])
+    assert low == equal < high

@@ -199,8 +199,8 @@ async def show(session: Session, key: str | None, key_option: str | None, at: st
     body = msgspec.json.encode(_reworded(shard_view))
     hidden = (*_EXPLANATION_FIELDS, "jobs", "requests", "executor_requests")
     session.print_item(body, "key", without=hidden, first=field_orders.SHARD)
-    if of_executor := shard_view.get("executor_requests"):
-        lines = request_tables.comparison(shard_view["requests"], of_executor)
+    if shard_view.get("executor") and "executor_requests" in shard_view:
+        lines = request_tables.comparison(shard_view["requests"], shard_view["executor_requests"])
         print_data("\n" + output.align_columns(lines))
     if "jobs" in shard_view:
         session.print_list(body, job_tables.JOBS_OF_SHARD, before="\n")
