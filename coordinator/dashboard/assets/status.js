@@ -6,7 +6,7 @@
 
 import { ApiError, PAGE_URL, UnreachableError } from "./api.js";
 import { shardctl } from "./commands.js";
-import { byId, setText, setVisible } from "./dom.js";
+import { setText, setVisible } from "./dom.js";
 import { EVENTS_WAIT_S, isCutOff } from "./feed.js";
 import { formatDuration, formatTime, humanize } from "./format.js";
 import { connectedNode, faultsOf } from "./nodes.js";
