@@ -146,9 +146,13 @@ class Work:
         """Whether the block begins although the shard is stopping. Called in the block's thread.
 
         The scope of a shard's task decides about that task's blocks; see `ShardTaskScope.admits`.
+        A task that stops itself also claims requests' blocks, but only until it has returned. So
+        the scope decides only if it has both blocks.
         """
         use = self.use
-        if use is None or use.scope is not None or not self.activity.is_open(block):
+        if use is None or not self.activity.is_open(block):
+            return False
+        if use.scope is not None and block.scope is not None:
             return False
         is_looping = self._blocks_ended >= _LOOP_BLOCKS or self._blocks_s >= _LOOP_S
         return self.activity.is_open(use) and use.admits_late(block, is_looping=is_looping)
