@@ -134,6 +134,7 @@ def test_a_late_denial_does_not_cut_off_a_peer_that_follows_the_log():
     cluster.kill("n3")
     cluster.diverge("n1")
     cluster.diverge("n2")  # so that n1 keeps the leadership
+    cluster.run_for(0.1)
     raft = cluster.leader().raft
     denial = {"type": "next_node_idx", "next_node_idx": 2, "reset": True, "success": False}
     raft.receive("n2", denial | {"stamp": raft.engine.term})
