@@ -8,7 +8,6 @@ import contextlib
 import enum
 import logging
 import math
-from http import HTTPStatus
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
@@ -35,6 +34,7 @@ _ENDLESS_HINT: Final = (
     "an exit ends a GET after 8 s, so that it can save before it is killed; if this was a download"
     " or a slow page, set `leave_timeout_s`, or declare the real polls with `long_polls`"
 )
+_SERVER_ERROR: Final = 500
 _METHODS: Final = frozenset(
     ["GET", "HEAD", "POST", "PUT", "PATCH", "DELETE", "OPTIONS", "WebSocket"]
 )
@@ -130,14 +130,15 @@ class Exchange(Progress, Use):
         """Return the time until its response began, which a slow client does not prolong."""
         if self._scope["type"] != "http" or record_of(self._scope).is_declared_poll:
             return None
-        if (self._has_parts or self.is_streaming) and not self.header(b"content-length"):
+        is_unfinished = self.last is not None and self.last is self.first
+        if (self._has_parts or is_unfinished) and not self.header(b"content-length"):
             return None
         return (self._responded_at or lease_now_s()) - self._began_at
 
     def failure(self, error: BaseException | None) -> str:
         """A request fails by a status of 500 or more, or by an error before its response's end."""
-        status = (self.first or {}).get("status", 0)
-        if status >= HTTPStatus.INTERNAL_SERVER_ERROR:
+        status = 0 if self.first is None else self.first.get("status", 0)
+        if status >= _SERVER_ERROR:
             return super().failure(error) or f"the response had the status {status}"
         if error is None or self.is_complete or (self.is_repeatable and self.is_ending):
             return ""

@@ -340,17 +340,17 @@ class Activity:
         if self._on_change:
             self.notify()
 
-    def end(self, request: object) -> None:
-        """Record that a request has ended."""
-        self._note_use()
+    def end(self, request: object, now: float | None = None) -> None:
+        """Record that a request has ended. `now` saves a reading of the clock."""
+        self._note_use(now)
         del self._requests[request]
         if self._on_change:
             self.notify()
 
-    def _note_use(self) -> None:
+    def _note_use(self, now: float | None = None) -> None:
         """A job's run is left out, because the scheduler decides what its end means."""
         if running_job() not in self._requests:
-            self._used_at = self.asked_at = self.clock()
+            self._used_at = self.asked_at = self.clock() if now is None else now
 
     def end_save(self, save: object) -> None:
         """Like `end`, for a save that was registered with `begin`. It is no use of the shard."""

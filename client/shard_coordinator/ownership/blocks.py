@@ -29,7 +29,7 @@ class Block(Use):
         self._is_cancelled = False
         self._around = around
         self.is_held = False  # across a `yield`, or by a clean-up, a paused loop or a store
-        self.scope = activity.own_scope()
+        self.scope = activity.scope and activity.own_scope()
         self._task = current_task()
         self.is_in_thread: Final = self._task is None
         self.worker: Final[weakref.ref[Any]] = weakref.ref(self._task or threading.current_thread())
@@ -88,13 +88,13 @@ class Block(Use):
     def end_in(self, activity: Activity, error: BaseException | None) -> None:
         """Raises `LeaseLost` in place of the cancellation with which a stop has interrupted it."""
         task, self._task = self._task, None
-        self._around = ()
+        self._around, now = (), activity.clock()
         activity.blocks.last_worker = self.worker
         if self._what != STATE_USE:
-            activity.blocks.count(error, activity.clock())
+            activity.blocks.count(error, now)
         elif error is not None and self.may_last and self._is_stop_near:
             activity.stop_record.note_doubt("a `Stored.use` block was cut")
-        activity.end(self)
+        activity.end(self, now)
         is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()
         if is_only_cancellation and isinstance(error, asyncio.CancelledError):
             raise LeaseLost(f"the shard stopped during this work: {self._what}") from error

@@ -62,10 +62,10 @@ class Request(Work):
         shard: Shard,
         use: Use | None = None,
         around: tuple[Work, ...] | None = None,
+        method: str = SWITCHBOARD,
         *,
         what: str = "a request",
         is_whole: bool = False,
-        method: str = SWITCHBOARD,
     ) -> None:
         """Prepare a request, which a stop ends through `use`, or by default like a block.
 
@@ -77,7 +77,7 @@ class Request(Work):
         if use is None:
             use = _Handler(shard.activity, what, around)
             use.is_whole = is_whole
-        super().__init__(shard.activity, use, around)
+        Work.__init__(self, shard.activity, use, around)
         self.shard: Final = shard
         self.method: Final = method
         self.is_served = True
@@ -96,7 +96,7 @@ class Request(Work):
                 request = cls(shard, block, around, method=_BACKGROUND)
                 request.is_served = False
                 return request
-        return cls(shard, block, around, method=IN_USE)
+        return cls(shard, block, around, IN_USE)  # a keyword would slow down each block
 
     def require_admitted(self) -> None:
         """Raise `Misdirected` if the shard has closed since the request found it."""
@@ -117,7 +117,7 @@ class Request(Work):
         if self.is_served and not is_rejected and use is not None and state.requests is not None:
             latency_s = use.latency_s(self.activity)
             state.requests.record(state.key, self.method, latency_s, use.failure(error))
-        super().__exit__(kind, error, trace)
+        Work.__exit__(self, kind, error, trace)
         if is_refused_halfway:
             raise OutcomeUnknown(f"the request has done part of its work: {error}") from error
 

@@ -120,12 +120,10 @@ class Work:
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if (use := self.use) is None:
             return
-        try:
-            if error is not None and self._is_refused_halfway(error):
-                self._report_refusal(use)
-        finally:
-            self.release()
-            use.end_in(self.activity, error)
+        if error is not None and self._is_refused_halfway(error):
+            self._report_refusal(use)
+        self.release()
+        use.end_in(self.activity, error)
 
     def _is_refused_halfway(self, error: BaseException) -> bool:
         is_repeatable = self.use is None or self.use.is_repeatable

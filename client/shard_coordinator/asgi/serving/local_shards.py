@@ -232,7 +232,7 @@ class LocalShards:
         else:
             exchange = Exchange(scope, send, busy)
         try:
-            with Request(shard, exchange, method=exchange.method):
+            with Request(shard, exchange, None, exchange.method):
                 if isinstance(state, StoredKeys):
                     await measure(state.serve(app, scope, receive, exchange.send))
                 elif isinstance(state, RejectedShard):
