@@ -77,8 +77,10 @@ class Wakes:
         entries = takewhile(lambda entry: entry[0] <= at_ms, self.asleep.starting_at())
         return [key for _, key in islice(entries, max(0, count))]
 
-    def view(self) -> WakesView:
-        """Return the current records, for reading in slices."""
+    def view(self) -> Iterable[tuple[str, Wake]]:
+        """Return the current records, for reading once, in slices."""
+        if not self.by_key:
+            return ()
         view = WakesView(self.by_key)
         self._views.add(view)
         return view

@@ -4,12 +4,15 @@ The answer is computed when the shard is about to end, by whichever executor own
 or a crash cannot lose it, and a running shard writes nothing.
 """
 
+import asyncio
 import inspect
 import logging
 import math
 from collections.abc import Callable
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Final, NamedTuple
+from decimal import Decimal
+from typing import Final
 
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.signatures import signature_of
@@ -50,7 +53,8 @@ class WakeAnswer(Exception):  # noqa: N818 - it is no error
         self.in_s: Final = in_s
 
 
-class WakeSource(NamedTuple):
+@dataclass(frozen=True, eq=False)  # the program's function need not be hashable
+class WakeSource:
     """One reason for which a shard may have to run again."""
 
     in_s: Callable[[Shard], object]
@@ -97,7 +101,7 @@ class Wakes:
             return _seconds(source.in_s(shard))
         except WakeAnswer as answer:
             return _seconds(answer.in_s)
-        except Exception, SystemExit:  # noqa: BLE001 - one shard's code must not end the process
+        except Exception, SystemExit, asyncio.CancelledError:  # noqa: BLE001 - user code
             if self._error_log.allows(self._clock()):
                 _log.exception("wake_in_failed shard=%r hint=%s", shard.key, "the shard stays")
             return 0.0
@@ -106,6 +110,8 @@ class Wakes:
 def _seconds(value: object) -> float:
     if isinstance(value, timedelta):
         value = value.total_seconds()
+    elif isinstance(value, Decimal):
+        value = float(value)
     if value is None or value == math.inf:
         return math.inf
     if isinstance(value, bool) or not isinstance(value, int | float) or math.isnan(value):

@@ -3,13 +3,15 @@
 import asyncio
 import math
 import random
+import threading
 from datetime import timedelta
+from decimal import Decimal
 
 import pytest
 
 from coordinator.api.handlers import heartbeat_response
-from shard_coordinator import Executor, NotFound
-from shard_coordinator.testing import LocalCluster
+from shard_coordinator import Executor, NotFound, blocking
+from shard_coordinator.testing import LocalCluster, private_node
 from tests.client.executor.session.outbox_service import IDLE_S, outbox_service
 
 pytestmark = pytest.mark.heavy
@@ -195,7 +197,9 @@ async def test_finish_and_a_deletion_cancel_the_wake(action):
         assert not service.namespace.wakes.by_key
 
 
-@pytest.mark.parametrize("answer", [0.9, -5, "soon", True, math.nan, KeyError(), SystemExit(1)])
+@pytest.mark.parametrize(
+    "answer", [0.9, -5, "soon", True, math.nan, KeyError(), SystemExit(1), asyncio.CancelledError()]
+)
 async def test_a_shard_stays_if_its_time_is_near_or_unknown(answer, caplog):
     def next_message(*_):
         if isinstance(answer, BaseException):
@@ -210,7 +214,9 @@ async def test_a_shard_stays_if_its_time_is_near_or_unknown(answer, caplog):
     assert caplog.text.count("wake_in_failed") == (answer not in (0.9, -5))
 
 
-@pytest.mark.parametrize(("answer", "wakes"), [(timedelta(days=30), 1), (1e30, 1), (math.inf, 0)])
+@pytest.mark.parametrize(
+    ("answer", "wakes"), [(timedelta(days=30), 1), (1e30, 1), (Decimal(90), 1), (math.inf, 0)]
+)
 async def test_a_distant_time_is_accepted(answer, wakes):
     async with outbox_service(wakes=True) as service:
         service.next_message = lambda *_: answer
@@ -256,6 +262,26 @@ async def test_a_test_can_skip_to_each_wake():
             assert sent == [("soon", 0), ("later", 0), ("last", 0)]
             with pytest.raises(AssertionError, match="a_key_is_asleep"):
                 await cluster.advance_to_wake()
+
+
+@pytest.mark.long
+def test_a_blocking_executor_wakes_a_plain_task():
+    starts, has_woken = [], threading.Event()
+    with private_node(), blocking.Router(namespace="test") as router:
+        worker = blocking.Executor(namespace="test", name="a", idle_timeout_s=0.5)
+        worker.wake_in(lambda _shard: None if has_woken.is_set() else 1.5)
+
+        @worker.task
+        def work(shard):
+            starts.append(shard.last_stop_was_clean)
+            if len(starts) == 2:
+                has_woken.set()
+            shard.wait_for_stop()
+
+        with worker:
+            router.lookup("k")
+            assert has_woken.wait(60)
+    assert starts == [False, True]
 
 
 async def waits(_shard):

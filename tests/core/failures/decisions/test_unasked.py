@@ -9,12 +9,13 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core.failures.decisions import unasked
-from coordinator.core.failures.trackers.unasked import FailingKeys
+from coordinator.core.failures.trackers.unasked import FailingKeys, has_never_started
 from coordinator.core.model.shard import Strike, StrikeKind
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.model.wakes import Wake
 from coordinator.core.rules.poison import add_strike
 from tests.core import command_builders as cmd
-from tests.core.builders import apply_ok
+from tests.core.builders import apply_ok, assign_shards, epoch_of, namespace_of, state_with
 from tests.core.controller_world import TICK_S, World
 
 KEY = "typo"
@@ -111,3 +112,24 @@ def test_a_failure_without_timeouts_withdraws_them():
     failing.record_failure(namespace, shard, 0.0, idle_timeout_s=5, new_timeout_s=0)
     failing.record_failure(namespace, shard, 1.0, idle_timeout_s=0, new_timeout_s=0)
     assert not failing
+
+
+@pytest.mark.parametrize("evidence", ["wake", "clean stop"])
+def test_a_key_that_has_run_before_stays(evidence):
+    world = world_with_key()
+    if evidence == "wake":
+        world.namespace.wakes.commit({KEY: Wake(1)}, (), world.namespace.shards)
+    else:
+        world.namespace.clean_stops.epochs[KEY] = 0
+    assert run(world, 25, new_s=20)
+
+
+def test_a_later_leader_knows_that_a_key_has_never_started_until_an_assignment_ends_otherwise():
+    state = state_with(executors=2, shards=1)
+    namespace, failed = namespace_of(state), [("0", epoch_of(state, "0"))]
+    ack = cmd.acknowledge(namespace.shards["0"].executor, failed=failed)
+    apply_ok(state, replace(ack, never_started=("0",)))
+    assign_shards(state, ("0", "e2"))
+    assert has_never_started(namespace, namespace.shards["0"])
+    apply_ok(state, cmd.close_incarnation("e2"))
+    assert not has_never_started(namespace, namespace.shards["0"])
