@@ -40,11 +40,14 @@ spec:
           image: registry.example/tenants:1
           ports:
             - { name: health, containerPort: 8080 }
+            # If the worker serves methods. A NetworkPolicy must allow it from the callers' pods.
+            - { name: calls, containerPort: 7100 }
           envFrom:
             - configMapRef: { name: shard-coordinator-client }
           env:
             - { name: SHARDCTL_CA_FILE, value: /etc/tenants/api-ca.pem }
             - { name: SHARDCTL_TOKEN_FILE, value: /etc/tenants/worker.token }
+            - { name: SHARDCTL_PEER_PORT, value: "7100" }
             - { name: TMPDIR, value: /tmp }
             - { name: WORKER_HEALTH_ADDRESS, value: ":8080" }
             - name: WORKER_NAME

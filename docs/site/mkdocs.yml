@@ -85,6 +85,7 @@ nav:
       - docs/workers/tasks.md
       - docs/workers/commands.md
       - docs/workers/serving.md
+      - docs/workers/transport.md
       - docs/workers/state.md
       - docs/workers/wakes.md
       - docs/workers/load.md

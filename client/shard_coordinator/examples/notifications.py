@@ -15,7 +15,6 @@ import sys
 import time
 from collections.abc import AsyncGenerator
 from dataclasses import dataclass, field
-from functools import partial
 from http import HTTPStatus
 from typing import Final
 
@@ -23,15 +22,17 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from shard_coordinator import Executor, Operator, Router, Shard, SqlStore, Switchboard
-from shard_coordinator.examples.frontend import (
-    FINISH_TIMEOUT_S,
-    Arguments,
-    main,
-    serving,
-    until_signalled,
+from shard_coordinator import (
+    CallFailed,
+    Executor,
+    Method,
+    Operator,
+    OutcomeUnknown,
+    Router,
+    Shard,
+    SqlStore,
 )
-from shard_coordinator.examples.transport import open_session, post_batch, read_batch
+from shard_coordinator.examples.frontend import Arguments, main, serving, until_signalled
 from shard_coordinator.stored import StoredValue
 
 NAMESPACE: Final = "devices"
@@ -44,6 +45,9 @@ STARTS_MAX: Final = 500
 OUTBOX_MAX: Final = 1_000
 RETRY_S: Final = 3_600
 """The longest wait after a 429, and the wait if the gateway names none."""
+
+
+store_messages: Final = Method[list[str], None]("store_messages", raises=(OverflowError,))
 
 
 @dataclass(slots=True)
@@ -59,11 +63,8 @@ class Device:
 class Notifications:
     """One process of the service."""
 
-    _address: str
     _http: aiohttp.ClientSession
-    _peers: aiohttp.ClientSession
-    _executor: Executor[Device]
-    _switchboard: Switchboard
+    _router: Router
 
     def __init__(self, options: Arguments, push_url: str) -> None:
         self._options: Final = options
@@ -81,9 +82,7 @@ class Notifications:
         """Push a device's messages in order. After an error, the executor runs this again."""
         while True:
             while state.outbox.value:
-                await asyncio.sleep(
-                    max(0.0, state.retry_at - time.time())
-                )  # the shard may end here
+                await asyncio.sleep(state.retry_at - time.time())  # the shard may end here
                 with shard.in_use():  # a move waits for the push
                     await state.outbox.save()  # so that an empty row means that no push is running
                     if retry_in_s := await self._push(shard, state.outbox.value[0]):
@@ -111,58 +110,46 @@ class Notifications:
 
     async def on_messages(self, request: web.Request) -> web.Response:
         """POST /messages: store the messages of any devices, and list those that have failed."""
-        batch, forward = await _read_messages(request), partial(post_batch, self._peers)
-        result = await self._switchboard.call_many(batch, self._store, forward)
-        not_stored = result.invalid | result.parked | result.refused | result.timed_out
-        return web.json_response(
-            {
-                "not_stored": {device: str(error) for device, error in not_stored.items()},
-                "unknown": {device: str(error) for device, error in result.unknown.items()},
-            }
-        )
+        results = await self._router.ask_many(await _read_messages(request), store_messages)
+        failures: dict[str, dict[str, str]] = {"not_stored": {}, "unknown": {}}
+        for device, error in results.errors.items():
+            may_be_stored = isinstance(error, OutcomeUnknown | CallFailed)
+            failures["unknown" if may_be_stored else "not_stored"][device] = str(error)
+        return web.json_response(failures)
 
-    async def on_batch(self, request: web.Request) -> web.Response:
-        """POST /batch: store the part of a batch that another process has forwarded."""
-        batch = await read_batch(request, self._address, dict[str, list[str]])
-        return web.json_response(await self._executor.receive(batch, self._store))
-
-    async def _store(self, shard: Shard, messages: list[str]) -> None:
-        device = self._executor.state(shard)
-        if len(device.outbox.value) + len(messages) > OUTBOX_MAX:
+    async def store(self, _shard: Shard, messages: list[str], state: Device) -> None:
+        """Add messages to a device's outbox, at its owner."""
+        if len(state.outbox.value) + len(messages) > OUTBOX_MAX:
             raise OverflowError(f"an outbox holds at most {OUTBOX_MAX} messages")
-        device.outbox.value.extend(messages)
-        device.has_mail.set()
-        await device.outbox.save()
+        state.outbox.value.extend(messages)
+        state.has_mail.set()
+        await state.outbox.save()
 
     async def run(self) -> None:
         """Serve until SIGTERM or SIGINT."""
         endpoints = self._options.endpoints
         async with Operator(endpoints) as operator:
             await operator.create_namespace(NAMESPACE, policy={"idle_shard_ttl_s": IDLE_S})
+        executor = Executor(
+            endpoints,
+            namespace=NAMESPACE,
+            name=self._options.name,
+            state=self.open_device,
+            max_concurrent_callbacks=STARTS_MAX,
+        )
+        executor.serve(store_messages)(self.store)
+        executor.task(self.push_messages)
+        executor.wake_in(self.next_push)
         app = web.Application()
         app.router.add_post("/messages", self.on_messages)
-        app.router.add_post("/batch", self.on_batch)
         connector = aiohttp.TCPConnector(limit=0)  # pushes must not wait for each other
         async with (
             aiohttp.ClientSession(connector=connector, raise_for_status=True) as self._http,
-            open_session() as self._peers,
-            Router(endpoints, namespace=NAMESPACE) as router,
-            serving(app, self._options.port) as self._address,
+            Router(endpoints, namespace=NAMESPACE) as self._router,
+            serving(app, self._options.port) as address,
+            executor,
         ):
-            self._executor = Executor(
-                endpoints,
-                namespace=NAMESPACE,
-                name=self._options.name,
-                address=self._address,
-                state=self.open_device,
-                finish_timeout_s=FINISH_TIMEOUT_S,
-                max_concurrent_callbacks=STARTS_MAX,
-            )
-            self._executor.task(self.push_messages)
-            self._executor.wake_in(self.next_push)
-            self._switchboard = Switchboard(self._executor, router)
-            async with self._executor:
-                await until_signalled(self._executor, self._address)
+            await until_signalled(executor, address)
 
 
 async def _read_messages(request: web.Request) -> dict[str, list[str]]:

@@ -1,6 +1,6 @@
 """A program's own transport: HTTP between routers and owners. The other examples share it.
 
-"Write a transport" in docs/workers/serving.md shows the code below, and explains it.
+"Write a transport" in docs/workers/transport.md shows the code below, and explains it.
 """
 
 import io

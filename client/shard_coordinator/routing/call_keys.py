@@ -87,9 +87,11 @@ class CallKeys:
             self._is_wanted.clear()
             await self._fetch()
             self._has_tried.set()
-            wait_s = _REFRESH_S * self._rng.uniform(0.5, 1.0)
+            wait_s: float | None = _REFRESH_S * self._rng.uniform(0.5, 1.0)
             failures = 0 if self._keys and self._error is None else failures + 1
-            if failures and self._denial is None:
+            if self._denial is not None and not self._keys:
+                wait_s = None  # a router that only looks up owners would fill the nodes' logs
+            elif failures and self._denial is None:
                 wait_s = full_jitter_s(failures, self._rng, cap_s=_RETRY_MAX_S)
             await asyncio.sleep(_GAP_S if self._denial is None else _DENIED_GAP_S)
             with contextlib.suppress(TimeoutError):

@@ -21,7 +21,7 @@ from shard_coordinator.testing import LocalCluster, freeze
 from tests.client.callback_log import noop
 from tests.faulty_servers import dying_server, silent_address
 
-GUIDE = Path(__file__).parents[3] / "docs/workers/serving.md"
+GUIDE = Path(__file__).parents[3] / "docs/workers/transport.md"
 CALLBACKS = {"on_start": noop, "on_stop": noop}
 
 

@@ -28,7 +28,7 @@ from aiohttp.test_utils import TestServer
 
 import shard_coordinator
 from coordinator.demo.ports import free_ports
-from shard_coordinator import Executor, LeaseState, Misdirected, Owner, Router, Stored
+from shard_coordinator import Executor, LeaseState, Owner, Router, Stored
 from shard_coordinator.examples import transport
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
@@ -39,6 +39,7 @@ GUIDES = (
     "workers/client.md",
     "workers/tasks.md",
     "workers/serving.md",
+    "workers/transport.md",
     "workers/state.md",
     "workers/load.md",
     "adoption.md",
@@ -71,7 +72,9 @@ def test_every_code_block_is_tested():
         "executor",
         "router",
         "batch",
-        "ending",
+        "methods",
+        "owner",
+        "caller",
         "backlog",
         "test",
         "fallback",
@@ -329,21 +332,18 @@ async def test_the_batch_example_delivers_over_http_once_its_server_listens(clus
     assert saved == events
 
 
-async def test_a_room_ends_with_its_last_message():
-    delivered = []
-
-    async def deliver(room, message):
-        delivered.append((room, message))
-
-    # The block's `handle` delivers a message, and retires the room's shard after "close".
-    handle = run_block("ending", deliver=deliver)["handle"]
-    async with LocalCluster() as cluster, new_executor(cluster, "a") as a:
-        await cluster.place({"lobby": "a"})
-        await handle(a, "lobby", "close")
-        with pytest.raises(Misdirected):
-            await handle(a, "lobby", "hello")
-        await cluster.until(lambda: not cluster.owners())
-    assert delivered == [("lobby", "close")]
+async def test_the_accounts_example_answers_calls_and_saves_them(tmp_path):
+    async with LocalCluster(namespace="accounts") as cluster:
+        shared = run_block("methods", endpoints=cluster.endpoints, __name__=__name__)
+        url = f"sqlite:///{tmp_path}/accounts.db"
+        async with run_block("owner", **shared, database_url=url)["executor"] as first:
+            balance, values, errors = await run_block("caller", **shared)["pay_salaries"]()
+            await cluster.kill(first.name)
+        assert (balance, values, list(errors)) == (500, {"ann": 600}, ["bob"])
+        assert type(errors["bob"]) is shared["Overdrawn"]
+        second = run_block("owner", **shared, database_url=url)["executor"]
+        async with second, cluster.router() as router:
+            assert await router.ask("ann", shared["get_balance"], None) == 600
 
 
 class Service:

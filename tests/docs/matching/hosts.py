@@ -66,7 +66,7 @@ async def save_tasks(shard, tasks):
 
 @contextlib.asynccontextmanager
 async def kit_host(name, port):
-    """Serve the blocks of serving.md with aiohttp, and yield their executor."""
+    """Serve the blocks of transport.md with aiohttp, and yield their executor."""
 
     async def forward(address, key, verb, **query):
         url = f"http://{address}/lists/{key}/{verb}"
@@ -106,7 +106,7 @@ async def kit_host(name, port):
         "forward_poll": lambda address, key, wait_s: forward(address, key, "poll", wait_s=wait_s),
     }
     with mock.patch("socket.gethostname", return_value=name):
-        run_blocks("workers/serving.md", "```python (?:lists|poll|switchboard)", page)
+        run_blocks("workers/transport.md", "```python (?:lists|poll|switchboard)", page)
     app = web.Application()
     app.router.add_post("/lists/{key}/{verb}", serve)
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=70, access_log=None)
