@@ -270,7 +270,7 @@ class BatchCall[K: Key, V]:
             # This keeps its slot, so a dead owner gets a few batches for each backoff, and not all.
             await self._retry(address, batch, error)
             return
-        except (Exception, asyncio.CancelledError) as error:
+        except (Exception, SystemExit, asyncio.CancelledError) as error:
             if is_cancelling():
                 raise
             self._record_unknown(address, batch, error, has_expired=limit.expired())

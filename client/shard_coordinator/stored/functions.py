@@ -9,7 +9,7 @@ from contextvars import copy_context
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.frameworks.calls import call_store_function
-from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator._support.user_code.callbacks import exit_as_error, is_async
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
@@ -132,8 +132,9 @@ class Functions:
 
     async def _run(self, call: Callable[[], Any], *, is_plain: bool) -> Any:
         """Threads are reused, so a function can keep a connection per thread."""
-        if not is_plain:
-            return await call()
-        call = charged_as_caller(functools.partial(call_store_function, call))
-        result = await self._threads.run(call)
-        return await result if inspect.isawaitable(result) else result
+        with exit_as_error():
+            if not is_plain:
+                return await call()
+            call = charged_as_caller(functools.partial(call_store_function, call))
+            result = await self._threads.run(call)
+            return await result if inspect.isawaitable(result) else result

@@ -8,7 +8,7 @@ import inspect
 import logging
 import queue
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.frameworks.calls import call_with_own_state
@@ -40,7 +40,26 @@ async def run_callback[**P, T](
         context, call = contextvars.copy_context(), functools.partial(function, *args, **kwargs)
         with contextlib.closing(CallbackThread()) as thread:
             result = await thread.run(lambda: context.run(call_with_own_state, call))
-    return await pacing.paced(result) if inspect.isawaitable(result) else result
+    if not inspect.isawaitable(result):
+        return result
+    with exit_as_error():
+        return await pacing.paced(result)
+
+
+@contextlib.contextmanager
+def exit_as_error() -> Iterator[None]:
+    """Make `sys.exit()` in async user code an ordinary failure, as it is in a thread.
+
+    A `SystemExit` that left its task would end the event loop, and with it all heartbeats.
+    """
+    try:
+        yield
+    except SystemExit as error:
+        raise _failure_of(error) from error
+
+
+def _failure_of(error: BaseException) -> RuntimeError:
+    return RuntimeError(f"{type(error).__name__} in a callback: {error}")
 
 
 async def catch_callback(
@@ -158,7 +177,7 @@ class CallbackThread:
         if isinstance(failure, Exception):
             raise failure
         if failure is not None:  # SystemExit in a thread must not end the process
-            raise RuntimeError(f"{type(failure).__name__} in a callback: {failure}")
+            raise _failure_of(failure)
         return result
 
     async def _start(self) -> threading.Thread:

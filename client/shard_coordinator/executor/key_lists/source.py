@@ -6,7 +6,7 @@ from collections.abc import AsyncIterable, Awaitable, Callable, Iterable
 from typing import Any, Final
 
 from shard_coordinator._support.parsing.keys import Key, as_list, is_valid_key
-from shard_coordinator._support.user_code.callbacks import is_async, run_callback
+from shard_coordinator._support.user_code.callbacks import exit_as_error, is_async, run_callback
 from shard_coordinator.executor.key_lists.listing import key_and_version
 from shard_coordinator.executor.key_lists.problems import name_keys
 
@@ -42,10 +42,11 @@ class RowReader:
             # A thread that lasted would keep a thread-local session, whose open transaction can
             # return the same rows for ever.
             rows = await run_callback(self._read_in_thread)
-        if inspect.isawaitable(rows):
-            rows = await rows
-        if isinstance(rows, AsyncIterable):
-            return [row async for row in rows]
+        with exit_as_error():
+            if inspect.isawaitable(rows):
+                rows = await rows
+            if isinstance(rows, AsyncIterable):
+                return [row async for row in rows]
         return as_list(rows, "the function's result")
 
     def _read_in_thread(self) -> object:

@@ -12,6 +12,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
 from shard_coordinator._support.tasks import shielded
+from shard_coordinator._support.user_code.callbacks import exit_as_error
 from shard_coordinator._support.user_code.pacing import paced
 from shard_coordinator.executor.runs.background_scope import BackgroundScope
 from shard_coordinator.executor.runs.inference.frame_rules import held_tasks
@@ -93,6 +94,10 @@ class GeneratorRun(Run):
         return self._state_generator is not None
 
     async def _run_generator(self) -> None:
+        with exit_as_error():
+            await self._run_both_halves()
+
+    async def _run_both_halves(self) -> None:
         state_generator.set(None)
         try:
             await paced(anext(self._generator))
