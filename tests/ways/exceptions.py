@@ -27,6 +27,12 @@ def _runs_in_thread(scene):
     return scene.way.is_plain or scene.body == "thread"
 
 
+def _is_cut_like_a_poller(scene):
+    outlasts_exit = scene.stop.name == "exit" and scene.length_s > 5
+    is_use_in_task = scene.program in (tasks.UseInTask, tasks.TransactionInTask)
+    return is_use_in_task and (outlasts_exit or not scene.is_in_time)
+
+
 def _is_not_measured(scene):
     names_no_shard = (requests.InUse, requests.StoredUse, requests.Transaction)
     is_own_code = scene.program in (*names_no_shard, requests.BoardServing, tasks.GeneratorTask)
@@ -47,6 +53,16 @@ EXCEPTIONS = {
         "workers/running-work.md",
         "If a save exceeds its limit, the next owner starts without it",
         example="stop code / callbacks / drain / hung",
+    ),
+    "a task's use of a store may be a poller's": Documented(
+        ("waits", "reported"),
+        _is_cut_like_a_poller,
+        "workers/running-work.md",
+        "A `Stored.use` block in a task counts only for its first 20 s, and for at most 5 s of an"
+        " exit",
+        example="task's Stored.use / store / exit / late_block",
+        harmed_program="tests/client/executor/shards/test_default_waits.py"
+        "::test_a_poller_that_holds_its_stored_cursor_delays_no_move",
     ),
     "a drain shows no short wait": Documented(
         ("shown",),
