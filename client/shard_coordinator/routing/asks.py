@@ -25,7 +25,7 @@ from shard_coordinator.link.call_frames import Answer, Ask, encode_value
 from shard_coordinator.link.health import TICK_S
 from shard_coordinator.link.repair import LinkRepair, Table
 from shard_coordinator.ownership.chains import Rank, rank_of_call
-from shard_coordinator.ownership.work import open_work
+from shard_coordinator.ownership.work import note_step, open_work
 from shard_coordinator.routing.attempts import Attempts, Routes
 from shard_coordinator.routing.call_keys import CallKeys
 from shard_coordinator.routing.call_links import CallLink, CallLinks
@@ -270,6 +270,8 @@ class Asker:
 
     def _end_group(self, group: _Group) -> None:
         del self._groups[group]
+        if not group.method.read_only:
+            note_step()  # of a request that has made these calls
         if group.open_count:
             for call in group.calls:
                 call.give_up("its caller was cancelled")

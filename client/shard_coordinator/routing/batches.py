@@ -22,6 +22,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.parsing.keys import KEY_BYTES_MAX, Key, is_valid_key, key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator.network import proxies
+from shard_coordinator.ownership.work import note_step
 from shard_coordinator.routing.attempts import RETRY_MAX_S, Attempts, Routes, wait_to_retry
 from shard_coordinator.routing.batch_queue import BatchQueue
 from shard_coordinator.routing.lookups import KEYS_MAX
@@ -101,6 +102,8 @@ class BatchCall[K: Key, V]:
                 self._begin(part if is_text else self._with_text_keys(part, unusable))
         result = self._result_by_given_keys() if self._given_keys else self._result
         result.invalid.update(unusable)
+        if result.delivered or result.unknown:
+            note_step()  # of a request that has sent this batch
         return result
 
     def _slices(self) -> Iterator[dict[Any, V]]:

@@ -11,6 +11,7 @@ import pytest
 
 from shard_coordinator import (
     Executor,
+    Method,
     Misdirected,
     OutcomeUnknown,
     Stored,
@@ -21,6 +22,7 @@ from shard_coordinator.testing import LocalCluster
 
 pytestmark = pytest.mark.usefixtures("virtual_time")
 
+PING = Method[int, int]("ping")
 WAYS = ["own server", "serving", "call", "receive", "call_many"]
 each_way = pytest.mark.parametrize("way", WAYS)
 
@@ -32,7 +34,11 @@ class Service:
         self.executor = Executor(
             cluster.endpoints, namespace="test", name="a", address="a", state=self.store
         )
+        self.executor.serve(PING)(self._ping)
         self.board = Switchboard(self.executor, router)
+
+    async def _ping(self, _shard, number):
+        return number
 
     async def _load(self, _shard, key):
         return list(self.rows.get(key, []))
@@ -117,7 +123,15 @@ async def in_a_local_request(service, _shard):
     await service.board.call("k", lambda _: asyncio.sleep(0), None)
 
 
-STEPS = [in_a_block, on_the_state, on_the_held_value, in_a_failed_block]
+async def in_a_batch(service, _shard):
+    await service.router.call_many({"k": 1}, lambda _, batch: asyncio.sleep(0, list(batch)))
+
+
+async def in_a_call(service, _shard):
+    await service.router.ask("k", PING, 1)
+
+
+STEPS = [in_a_block, in_a_batch, in_a_call, on_the_state, on_the_held_value, in_a_failed_block]
 
 
 @pytest.mark.parametrize(
