@@ -66,7 +66,7 @@ def _with_turns(base: type) -> type:
 def lend_session(sessions: Sessions, call_in_context: Caller) -> Iterator[Caller]:
     """Yield what calls a function with the current session, inside `call_in_context`."""
     session, lock = sessions.current(), threading.Lock()
-    own_class = type(session)
+    own_class: type = type(session)
 
     def call[T](function: Callable[[], T]) -> T:
         is_shared = sessions.existing() is session  # not if each thread has its own
