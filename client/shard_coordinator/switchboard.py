@@ -134,7 +134,9 @@ class Switchboard:
             task = asyncio.create_task(receive(batch), context=executor_context())
             self._receiving.add(task)
             task.add_done_callback(self._receiving.discard)
-            return shielded(task)
+            waiter = shielded(task)
+            asyncio.future_add_to_awaited_by(task, waiter)  # for `ownership.chains`
+            return waiter
 
         call = BatchCall(self._routes, items, send, timeout_s=timeout_s, batch_size=batch_size)
         return await call.run()

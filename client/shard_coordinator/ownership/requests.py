@@ -21,7 +21,7 @@ from shard_coordinator._support.contexts import RunContext, current_run
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
-from shard_coordinator.ownership.chains import outranks, rank_of_call
+from shard_coordinator.ownership.chains import Caller, admits
 from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal, running_work
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -102,7 +102,7 @@ class Request(Work):
         """Raise `Misdirected` if the shard has closed since the request found it."""
         if takes_requests(self.shard):
             return
-        if not (self.shard.may_act() and outranks(self.activity, rank_of_call(self.around))):
+        if not (self.shard.may_act() and admits(self.activity, Caller(self.around).rank_of_call())):
             raise refusal(f"shard {self.shard.key!r} has just stopped")
 
     def returning[T](self, result: T) -> T:

@@ -14,10 +14,12 @@ ended, a use of a key whose changes were not discarded, a request of its own, or
 shard's state, which it can then change unseen. `requests.py` says what follows from a step.
 """
 
+import asyncio
 import contextvars
 import logging
-from typing import TYPE_CHECKING, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
+from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.errors import Misdirected
 
 if TYPE_CHECKING:
@@ -81,7 +83,16 @@ class Work:
     It drops the use at its end, so a task that outlives it keeps little alive.
     """
 
-    __slots__ = ("_blocks_ended", "_blocks_s", "activity", "around", "has_step", "inner", "use")
+    __slots__ = (
+        "_blocks_ended",
+        "_blocks_s",
+        "activity",
+        "around",
+        "has_step",
+        "inner",
+        "task",
+        "use",
+    )
 
     is_entry = False
     """Whether it is a request, a job or a task's thread, and not just a block."""
@@ -94,11 +105,15 @@ class Work:
         """The `open_work` at its beginning."""
         self.inner: set[Work] | None = use.inner_work
         self.has_step = False
+        self.task: asyncio.Task[Any] | None = None
+        """The task that has claimed it."""
         self._blocks_ended, self._blocks_s = 0, 0.0
 
     def claim(self) -> None:
         """Make the running code, and the tasks and threads that it starts, part of this work."""
         running_work.set(self.around + (self,))  # noqa: RUF005 - faster, and each block does it
+        loop = running_loop()
+        self.task = None if loop is None else asyncio.current_task(loop)
         for outer in self.around:
             if outer.inner is not None:
                 outer.inner.add(self)
@@ -109,7 +124,7 @@ class Work:
             if outer.inner is not None:
                 outer.inner.discard(self)
         # Without `around`, blocks that each start their successor form no chain.
-        self.use, self.around = None, ()
+        self.use, self.task, self.around = None, None, ()
 
     def __enter__(self) -> Self:
         self.claim()

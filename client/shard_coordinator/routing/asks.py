@@ -24,7 +24,7 @@ from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.link.call_frames import Answer, Ask, encode_value
 from shard_coordinator.link.health import TICK_S
 from shard_coordinator.link.repair import LinkRepair, Table
-from shard_coordinator.ownership.chains import Rank, rank_of_call
+from shard_coordinator.ownership.chains import Caller
 from shard_coordinator.ownership.work import note_step, open_work
 from shard_coordinator.routing.attempts import Attempts, Routes
 from shard_coordinator.routing.call_keys import CallKeys
@@ -55,12 +55,12 @@ class _Group:
     """The calls of one `ask` or `ask_many`, which share a method, a deadline and a waiting task."""
 
     __slots__ = (
+        "caller",
         "calls",
         "deadline",
         "method",
         "open_bytes",
         "open_count",
-        "rank",
         "timeout_s",
         "waiter",
         "wakes_at",
@@ -70,7 +70,7 @@ class _Group:
         self.method: Final = method
         self.timeout_s: Final = timeout_s
         self.deadline: Final = now + timeout_s
-        self.rank: Final[Rank | None] = rank_of_call(open_work())
+        self.caller: Final = Caller(around) if (around := open_work()) else None
         self.calls: Final[list[_Call]] = []
         self.open_count = self.open_bytes = 0
         self.waiter: asyncio.Future[None] | None = None
@@ -100,7 +100,7 @@ class _Call:
         self._asker: Final = asker
         self.group: Final = group
         self.key: Final = key
-        self.frame = Ask(0, group.method.name, key, value, 0.0, True, group.rank)
+        self.frame = Ask(0, group.method.name, key, value, 0.0, True, None)
         self.is_sent = False
         self.link: CallLink | None = None
         self.attempts: Attempts | None = None
@@ -115,6 +115,8 @@ class _Call:
         """Put the call into an open link."""
         self.link, self.owner = link, owner
         self.frame.left_s, self.frame.may_be_arriving = left_s, owner.moving_to is None
+        if (caller := self.group.caller) is not None:
+            self.frame.chain = caller.rank_of_call()
         link.add(self, may_flush=may_flush)
 
     def answer(self, answer: Answer | Exception) -> None:

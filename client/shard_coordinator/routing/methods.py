@@ -56,7 +56,12 @@ class Method[Request, Response]:
         self.raises: Final = tuple(raises)
         self.read_only: Final = read_only
 
-    if not TYPE_CHECKING:
+    if TYPE_CHECKING:
+
+        def _as_function(self, request: Request) -> Response:
+            """Without a use of `Request`, type checkers would accept any request."""
+
+    else:
 
         def __class_getitem__(cls, types: object) -> GenericAlias:
             return _WithTypes(cls, types)

@@ -70,6 +70,9 @@ class FrozenRouter(Router):
         del epoch
         return self.owner(key)
 
+    def _new_asker(self) -> NoReturn:
+        raise RuntimeError("a frozen router reaches no handlers; test calls in a `LocalCluster`")
+
     async def _wait_for_new_target(self, key: str, epoch: int) -> None:
         """There is nothing to refresh."""
 

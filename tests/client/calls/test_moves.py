@@ -5,7 +5,7 @@ from collections import Counter
 
 import pytest
 
-from shard_coordinator import CallFailed, OutcomeUnknown, Switchboard, TimedOut
+from shard_coordinator import CallFailed, Method, OutcomeUnknown, Switchboard, TimedOut
 from tests.client.calls.fleet import Work, work
 
 
@@ -87,6 +87,88 @@ async def test_a_steady_stream_of_calls_from_one_block_does_not_hold_up_an_exit(
             await asyncio.sleep(0.2)
         assert leaving.done()
         assert set(await asyncio.gather(*calls)) == {"a", "b"}
+
+
+async def in_group(call):
+    async with asyncio.TaskGroup() as tasks:
+        tasks.create_task(call)
+
+
+async def awaited_later(call):
+    task = asyncio.create_task(call)
+    await asyncio.sleep(0.5)
+    await task
+
+
+WAITS = {"gather": asyncio.gather, "group": in_group, "later": awaited_later}
+
+
+@pytest.mark.parametrize("wait", WAITS)
+async def test_a_closed_shard_takes_a_call_that_its_work_awaits_through_a_task(fleet, wait):
+    executor, step = fleet.executor("a"), Method[bool, None]("step")
+
+    @executor.serve(step)
+    async def on_step(shard, is_first):
+        if is_first:
+            await asyncio.sleep(3)
+            assert shard.activity.is_closed
+            await WAITS[wait](fleet.router.ask(shard.key, step, request=False, timeout_s=2))
+
+    await fleet.enter(executor), await fleet.add("b")
+    await fleet.cluster.place({"x": "a"})
+    first = fleet.start("x", request=True, method=step)
+    await fleet.cluster.advance(0.5)
+    await executor.leave()
+    assert await first is None
+
+
+@pytest.mark.parametrize("entry", ["ask", "call", "call_many"])
+async def test_steps_that_nothing_waits_for_do_not_hold_up_an_exit(fleet, entry):
+    executor, step, sent, ended = fleet.executor("a"), Method[None, None]("step"), [], []
+    switchboard = Switchboard(executor, fleet.router)
+
+    async def forward(*_):
+        return ["x"]
+
+    send = {
+        "ask": lambda: fleet.router.ask("x", step, None),
+        "call": lambda: switchboard.call("x", on_step, forward),
+        "call_many": lambda: switchboard.call_many({"x": None}, on_step, forward),
+    }[entry]
+
+    @executor.serve(step)
+    async def on_step(_shard, _request=None):
+        await asyncio.sleep(1.5)
+        sent.append(asyncio.create_task(send()))
+        await asyncio.sleep(1)
+        ended.append(None)
+
+    await fleet.enter(executor), await fleet.add("b")
+    await fleet.cluster.place({"x": "a"})
+    sent.append(asyncio.create_task(send()))
+    await fleet.cluster.advance(4)
+    began_at = fleet.cluster.now()
+    await executor.leave()
+    assert fleet.cluster.now() - began_at < 5
+    assert len(ended) == len(sent) - 1
+    await asyncio.gather(*sent, return_exceptions=True)  # the other executor lacks the method
+
+
+async def test_a_finished_run_takes_no_call_even_from_its_own_handler(fleet):
+    executor, step, runs = fleet.executor("a"), Method[bool, None]("step"), []
+
+    @executor.serve(step)
+    async def on_step(shard, is_first):
+        runs.append(shard)
+        if is_first:
+            shard.finish()
+            await asyncio.sleep(2)
+            with pytest.raises(TimedOut):
+                await fleet.router.ask(shard.key, step, request=False, timeout_s=1)
+
+    await fleet.enter(executor)
+    await fleet.router.ask("x", step, request=True)
+    assert len(runs) == 1
 
 
 @pytest.mark.parametrize("entry", ["call", "call_many"])

@@ -19,6 +19,10 @@ WRONG_LINES = {
     "a blocking option typo": "blocking.Executor([], namespace='n', name='e', on_begin=print)",
     "a router without a namespace": "blocking.Router([])",
     "an unknown filter": "blocking.Operator([]).shards('n', by='load')",
+    "a request of another type": "blocking.Router(namespace='n').ask('k', size, 5)",
+    "requests of another type": "blocking.Router(namespace='n').ask_many({'k': 5}, size)",
+    "a handler of another request": "Executor(namespace='n').serve(size)(of_bytes)",
+    "a handler with another response": "Executor(namespace='n').serve(size)(to_text)",
 }
 
 
@@ -45,7 +49,10 @@ def test_user_code_is_strictly_typed():
 
 def test_type_errors_are_reported(tmp_path):
     head = [
-        "from shard_coordinator import Executor, Router, Shard, blocking",
+        "from shard_coordinator import Executor, Method, Router, Shard, blocking",
+        "size = Method[str, int]('size')",
+        "async def of_bytes(shard: Shard, request: bytes) -> int: return 0",
+        "async def to_text(shard: Shard, request: str) -> str: return ''",
         "def f(router: Router, shard: Shard) -> None:",
     ]
     wrong = tmp_path / "wrong.py"

@@ -15,6 +15,7 @@ from shard_coordinator import (
     IncarnationClosed,
     LeaseState,
     LoadRecorder,
+    Method,
     Misdirected,
     Operator,
     Owner,
@@ -214,3 +215,27 @@ async def use_stores(shard: Shard, url: str, bare: SqlStore) -> None:
     assert_type(bare, SqlStore[Any])
     async with SqlStore(url, type=Poll | None, default=None).use(shard) as optional:
         optional.value = None
+
+
+@dataclass
+class Deposit:
+    cents: int
+
+
+deposit = Method[Deposit, Poll]("deposit", raises=(KeyError,))
+
+
+async def use_calls(executor: Executor[Poll], router: Router, plain: blocking.Router) -> None:
+    @executor.serve(deposit)
+    async def on_deposit(_shard: Shard, _request: Deposit, state: Poll) -> Poll:
+        return state
+
+    @blocking.Executor(namespace="n").serve(deposit, max_calls=5)
+    def on_deposit_in_thread(_shard: Shard, request: Deposit) -> Poll:
+        return Poll(request.cents)
+
+    assert_type(await on_deposit(LoneShard("ann"), Deposit(5), Poll()), Poll)
+    assert_type(await router.ask("ann", deposit, Deposit(5)), Poll)
+    assert_type((await router.ask_many({7: Deposit(5)}, deposit)).values, dict[int, Poll])
+    assert_type(plain.ask("ann", deposit, Deposit(5)), Poll)
+    assert_type(plain.ask_many({7: Deposit(5)}, deposit).errors, dict[int, Exception])

@@ -367,7 +367,7 @@ class HeartbeatSender:
         is_silent = not _is_refused_by_node(error)
         self._silent_since = max(since, self._connection.quorum_at) if is_silent else None
         if _is_final(error) and not self.joined.is_set():
-            raise _with_advice(error, self._profile.namespace) from None
+            raise _with_advice(error, self._profile) from None
         if self._ends_lease(error):
             self._runner.end_lease()
         self._log_failure(error, failures)
@@ -474,16 +474,19 @@ def _is_final(error: errors.ShardCoordinatorError) -> bool:
 
 
 def _with_advice(
-    refusal: errors.ShardCoordinatorError, namespace: str
+    refusal: errors.ShardCoordinatorError, profile: ExecutorProfile
 ) -> errors.ShardCoordinatorError:
     """Return the refusal of a first heartbeat, with what to do about it."""
     if refusal.reason == "namespace_not_found":
-        advice = f"check the name, or create it with `shardctl namespace create {namespace}`"
+        command = f"shardctl namespace create {profile.namespace}"
+        advice = f"check the name, or create it with `{command}`"
     elif isinstance(refusal, errors.Unauthenticated | errors.Forbidden):
         advice = (
             "set SHARDCTL_TOKEN_FILE or SHARDCTL_TOKEN to a token for this executor,"
             " or pass `token_file` if you pass `endpoints`"
         )
+    elif isinstance(refusal, errors.Invalid) and profile.call_address:
+        advice = "an executor that serves methods needs nodes of 0.21.0 or later"
     else:
         return refusal
     return type(refusal)(
@@ -491,6 +494,7 @@ def _with_advice(
         reason=refusal.reason,
         status=refusal.status,
         request_id=refusal.request_id,
+        errors=refusal.errors,
     )
 
 

@@ -40,7 +40,7 @@ LEFT_OUT = {
         "ClusterImage": "cluster_id next_revision once moved former former_id format",
         "NamespaceImage": "revision events forgotten tenures forgotten_ms park_authors",
         "Namespace": "created_at_ms created_revision policy_version window is_restoring"
-        " lease_bound_s import_wait_until_ms",
+        " lease_bound_s import_wait_until_ms call_keys",
     },
     "describes executors, which join and report again": {
         "NamespaceImage": "executors closed reservations memory clean_stops never_started"
