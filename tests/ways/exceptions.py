@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from tests.ways.programs import commands, requests, tasks, web
+from tests.ways.setups import OWN_FINALLY
 
 STRICT_PROMISES = ("waits", "saved", "whole", "once", "unclean", "reported")
 """Breaking these loses or repeats work, or hides that. Words in the manual are no excuse here."""
@@ -36,7 +37,7 @@ def _is_cut_like_a_poller(scene):
 def _is_not_measured(scene):
     names_no_shard = (requests.InUse, requests.StoredUse, requests.Transaction)
     is_own_code = scene.program in (*names_no_shard, requests.BoardServing, tasks.GeneratorTask)
-    return is_own_code or scene.role in ("start", "stop")
+    return is_own_code or (scene.role in ("start", "stop") and scene.setup is not OWN_FINALLY)
 
 
 EXCEPTIONS = {

@@ -45,7 +45,7 @@ WAYS = [
     Way("start", lifecycle.Start, HOLDERS),
     plain("start", lifecycle.Start, PLAIN_HOLDERS),
     Way("stop code", lifecycle.StopCode, (*HOLDERS, OWN_FINALLY)),
-    plain("stop code", lifecycle.StopCode, PLAIN_HOLDERS),
+    plain("stop code", lifecycle.StopCode, (*PLAIN_HOLDERS, OWN_FINALLY)),
     *both("keys", lifecycle.KeyList, (AT_SHARD,)),
     *both("health", lifecycle.HealthCheck, (AT_SHARD,)),
     *both("task", tasks.Task, (*FOR_TASKS, SQL_STORE)),

@@ -86,8 +86,8 @@ class Program:
         """The task's code, between its own load and save if it has them."""
         await asyncio.Future()
 
-    def work_plain(self, _shard, _state):
-        raise NotImplementedError
+    def work_plain(self, shard, _state):
+        self._wait_in_thread(shard)
 
     async def beside_generator(self, shard):
         """Runs in the task group of the shard's generator."""
@@ -135,7 +135,7 @@ class Program:
             task = self._plain_task if self.is_plain else self._task
             self.executor.task(task, stops_itself=self.stops_itself)
         elif setup.companion == "plain task":
-            self.executor.task(self._plain_companion)
+            self.executor.task(self._wait_in_thread)
         elif setup.companion:
             self.executor.task(self._companion, stops_itself=setup.companion == "stops_itself")
 
@@ -166,6 +166,6 @@ class Program:
         stops_itself = self.scene.setup.companion == "stops_itself"
         await (shard.wanted_elsewhere() if stops_itself else asyncio.Future())
 
-    def _plain_companion(self, shard):
+    def _wait_in_thread(self, shard):
         while not shard.wait_for_stop(0):
             self.world.sleep(1.0)
