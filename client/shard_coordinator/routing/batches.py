@@ -340,7 +340,9 @@ class BatchCall[K: Key, V]:
         self, address: str | None, batch: dict[str, V], error: BaseException, *, has_expired: bool
     ) -> None:
         if has_expired or not isinstance(error, Exception):
-            cause = f"took over {self._timeout_s:g} s" if has_expired else "was cancelled"
+            cause = f"raised {error!r}" if isinstance(error, SystemExit) else "was cancelled"
+            if has_expired:
+                cause = f"took over {self._timeout_s:g} s"
             error = errors.OutcomeUnknown(f"the batch for {address or 'this process'} {cause}")
         self._suspects.add(address)
         self._result.unknown.update(dict.fromkeys(batch, error))
