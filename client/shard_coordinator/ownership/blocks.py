@@ -39,7 +39,8 @@ class Block(Use):
         run: object = current_run.get()
         self.may_last: Final = what == STATE_USE and run is not None
         if (
-            run is not self.scope
+            run is not None
+            and run is not self.scope
             and isinstance(run, ShardTaskScope)
             and run.activity is not activity
         ):

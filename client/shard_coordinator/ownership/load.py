@@ -15,7 +15,7 @@ Reading the thread's CPU clock is a system call, so a step of under 1 ms is char
 
 import threading
 import time
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from types import TracebackType
 from typing import Any, Final
@@ -146,11 +146,13 @@ class LoadRecorder:
         _require_coroutine(work)
         return Measured(work, self._threads.step_for(_name_of(shard, ""), begin_measuring))
 
-    def measurer[T](self, shard: Shard | Key) -> Callable[[Coroutine[Any, Any, T]], Awaitable[T]]:
+    def measurer[T](
+        self, shard: Shard | Key
+    ) -> Callable[[Coroutine[Any, Any, T]], Coroutine[Any, Any, T]]:
         """Return a faster `measure` for one shard."""
         step = self._threads.step_for(_name_of(shard, ""), begin_measuring)
 
-        def measure(work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+        def measure(work: Coroutine[Any, Any, T]) -> Coroutine[Any, Any, T]:
             is_measured.set(True)  # `step` does that only for the first coroutine
             return Measured(work, step)
 

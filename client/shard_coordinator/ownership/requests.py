@@ -21,7 +21,7 @@ from shard_coordinator._support.contexts import RunContext, current_run
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
-from shard_coordinator.ownership.chains import Caller, admits
+from shard_coordinator.ownership.chains import Caller, Rank, admits
 from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal, running_work
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -63,25 +63,36 @@ class Request(Work):
         use: Use | None = None,
         around: tuple[Work, ...] | None = None,
         method: str = SWITCHBOARD,
-        *,
-        what: str = "a request",
-        is_whole: bool = False,
     ) -> None:
-        """Prepare a request, which a stop ends through `use`, or by default like a block.
-
-        One that `is_whole` is refused no block while it runs, even in a loop. That is for a handler
-        that has no way to tell its sender how far it has come.
-        """
+        """Prepare a request, which a stop ends through `use`, or by default like a block."""
         if around is None:
             around = open_work()
         if use is None:
-            use = _Handler(shard.activity, what, around)
-            use.is_whole = is_whole
+            use = _Handler(shard.activity, "a request", around)
         Work.__init__(self, shard.activity, use, around)
         self.shard: Final = shard
         self.method: Final = method
         self.is_served = True
         """Whether it is counted. A request that is refused counts where it is repeated."""
+
+    @staticmethod
+    def whole(
+        shard: Shard,
+        method: str,
+        what: str = "a request",
+        around: tuple[Work, ...] | None = None,
+        rank: Rank | None = None,
+    ) -> Request:
+        """Prepare a request that is refused no block while it runs, even in a loop.
+
+        That is for a handler that has no way to tell its sender how far it has come.
+        """
+        if around is None:
+            around = open_work()
+        use = _WholeHandler(shard.activity, what, around)
+        if rank is not None:
+            use.rank = rank
+        return Request(shard, use, around, method)
 
     @classmethod
     def of_block(cls, shard: Shard, block: Block, around: tuple[Work, ...]) -> Request:
@@ -130,11 +141,6 @@ class Request(Work):
 class _Handler(Block):
     """The block in which the kit calls a handler."""
 
-    is_whole = False
-
-    def admits_late(self, block: Use, *, is_looping: bool) -> bool:
-        return self.is_whole or super().admits_late(block, is_looping=is_looping)
-
     def end_in(self, activity: Activity, error: BaseException | None) -> None:
         if error is None:
             for outer in self._around:
@@ -142,6 +148,11 @@ class _Handler(Block):
         elif isinstance(error, asyncio.CancelledError) and activity.is_wanted:
             activity.stop_record.note_doubt("a request was cancelled by its caller")
         super().end_in(activity, error)
+
+
+class _WholeHandler(_Handler):
+    def admits_late(self, block: Use, *, is_looping: bool) -> bool:  # noqa: ARG002
+        return True
 
 
 async def call_handler[T](shard: Shard, handle: Callable[[Shard], Awaitable[T]]) -> T:

@@ -39,6 +39,7 @@ _OPEN_CALLS_MAX: Final = 2_000
 _OPEN_BYTES_MAX: Final = 64 << 20
 _KEY_CHARS_MAX: Final = 1_024  # more than the nodes allow
 _NO_PORT: Final = RoutedExecutor()
+_NO_OWNER: Final = Owner(key="", executor="", epoch=0)
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,65 +52,34 @@ class AskResults[K, R]:
     """What `Router.ask` would have raised."""
 
 
-class _Group:
+class _Group(msgspec.Struct, eq=False):
     """The calls of one `ask` or `ask_many`, which share a method, a deadline and a waiting task."""
 
-    __slots__ = (
-        "caller",
-        "calls",
-        "deadline",
-        "method",
-        "open_bytes",
-        "open_count",
-        "timeout_s",
-        "waiter",
-        "wakes_at",
-    )
-
-    def __init__(self, method: Method[Any, Any], timeout_s: float, now: float) -> None:
-        self.method: Final = method
-        self.timeout_s: Final = timeout_s
-        self.deadline: Final = now + timeout_s
-        self.caller: Final = Caller(around) if (around := open_work()) else None
-        self.calls: Final[list[_Call]] = []
-        self.open_count = self.open_bytes = 0
-        self.waiter: asyncio.Future[None] | None = None
-        self.wakes_at = 0  # the `open_count` for which the waiter waits
+    asker: Asker
+    method: Method[Any, Any]
+    timeout_s: float
+    deadline: float
+    caller: Caller | None
+    calls: list[_Call] = []
+    open_count: int = 0
+    open_bytes: int = 0
+    waiter: asyncio.Future[None] | None = None
+    wakes_at: int = 0  # the `open_count` for which the waiter waits
 
 
-class _Call:
+class _Call(msgspec.Struct, eq=False):
     """One call. To `LinkRepair`, it is a channel."""
 
-    __slots__ = (
-        "_asker",
-        "attempts",
-        "frame",
-        "group",
-        "is_sent",
-        "key",
-        "link",
-        "outcome",
-        "owner",
-        "rejection",
-        "search",
-    )
-
-    owner: Owner
-
-    def __init__(self, asker: Asker, group: _Group, key: str, value: bytes) -> None:
-        self._asker: Final = asker
-        self.group: Final = group
-        self.key: Final = key
-        self.frame = Ask(0, group.method.name, key, value, 0.0, True, None)
-        self.is_sent = False
-        self.link: CallLink | None = None
-        self.attempts: Attempts | None = None
-        self.rejection: errors.Misdirected | None = None  # the last one, from `owner`
-        self.search: asyncio.Task[None] | None = None
-        self.outcome: Answer | Exception | None = None
-        group.calls.append(self)
-        group.open_count += 1
-        group.open_bytes += len(value)
+    group: _Group
+    key: str
+    frame: Ask
+    owner: Owner = _NO_OWNER  # of the last attempt
+    link: CallLink | None = None
+    is_sent: bool = False
+    attempts: Attempts | None = None
+    rejection: errors.Misdirected | None = None  # the last one, from `owner`
+    search: asyncio.Task[None] | None = None
+    outcome: Answer | Exception | None = None
 
     def enter(self, link: CallLink, owner: Owner, left_s: float, *, may_flush: bool) -> None:
         """Put the call into an open link."""
@@ -131,7 +101,7 @@ class _Call:
 
     def retry(self, cause: str) -> None:
         self.link, self.is_sent, self.rejection = None, False, errors.Misdirected(cause)
-        self._asker.find_owner(self)
+        self.group.asker.find_owner(self)
 
     def lose(self, cause: str) -> None:
         call = f"{self.group.method.name!r} for {self.key!r}"
@@ -263,7 +233,8 @@ class Asker:
             raise ValueError(f"timeout_s must be positive, got {timeout_s!r}")
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("use a router only on the event loop that has entered it")
-        group = _Group(method, timeout_s, self._clock())
+        caller = Caller(around) if (around := open_work()) else None
+        group = _Group(self, method, timeout_s, self._clock() + timeout_s, caller)
         self._groups[group] = None
         if group.deadline < self._alarm_at:
             self._alarm_at = group.deadline
@@ -291,7 +262,11 @@ class Asker:
             link = self._links.open_link(address)
         elif len(key.encode()) > _KEY_CHARS_MAX:  # a fallback fleet has an owner for any text
             raise ValueError(f"the key {key[:64]!r}... is too long")
-        call = _Call(self, group, key, encode_value(request))
+        value = encode_value(request)
+        call = _Call(group, key, Ask(0, group.method.name, key, value, 0.0, True, None))
+        group.calls.append(call)
+        group.open_count += 1
+        group.open_bytes += len(value)
         if self._is_closed:
             call.give_up("the router is closed")
         elif left_s <= 0.0:

@@ -83,10 +83,11 @@ class Receiver:
         deadline = lease_now_s() + timeout_s
 
         async def receive_key(key: str, items: V) -> None:
-            if (shard := await self.arrival(key, deadline)) is None:
+            shard = self._shards.admitting_caller(key) or await self.arrival(key, deadline)
+            if shard is None:
                 return
             try:
-                with Request(shard, is_whole=True, method=BATCH):
+                with Request.whole(shard, BATCH):
                     await handle(shard, items)
             except (Exception, SystemExit, asyncio.CancelledError) as error:
                 if is_cancelling():
@@ -130,7 +131,7 @@ class Receiver:
         self, shard: Shard, items: V, handle: Callable[[Shard, V], object]
     ) -> Receipt:
         try:
-            with Request(shard, is_whole=True, method=BATCH) as request:
+            with Request.whole(shard, BATCH) as request:
                 request.require_admitted()
                 _check_has_run(handle(shard, items))
         except Exception as error:  # noqa: BLE001 - user code

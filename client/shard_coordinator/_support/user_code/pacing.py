@@ -19,7 +19,7 @@ from typing import Any, Final
 
 from shard_coordinator._support.contexts import current_executor
 from shard_coordinator._support.green_threads import has_thread_clocks
-from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
+from shard_coordinator._support.user_code.stepped import Resume, Stepped, Suspended, suspension
 
 _TICK_S: Final = 0.1  # a tick that is late by as much again is a stall
 _POLL_S: Final = 0.02
@@ -64,11 +64,21 @@ class Pacer:
 
     async def enter(self) -> None:
         """Pace the callbacks of this task and of the tasks that it creates, and wait for a turn."""
-        current.set(self)
-        current_executor.set(self)  # each executor has one pacer, which all its callbacks enter
+        self.claim_context()
         while self._clock() > self._stalls_at:
             self._entering.append(asyncio.get_running_loop().create_future())
             await self._entering[-1]
+
+    def claim_context(self) -> None:
+        """Pace the callbacks that run in this context, or in a copy of it."""
+        current.set(self)
+        current_executor.set(self)  # each executor has one pacer, which all its callbacks enter
+
+    def admits_step(self) -> bool:
+        """Whether a step may run at once. If not, `enter` waits for a turn."""
+        if self._stalls_at == math.inf:
+            self._schedule_tick()
+        return self._clock() <= self._stalls_at
 
     def _wake_some(self) -> None:
         if self._clock() > self._stalls_at:
@@ -94,6 +104,10 @@ class Pacer:
     def steps[T](self, awaitable: Awaitable[T]) -> Awaitable[T]:
         """Pause an awaitable before each of its steps while the loop is late."""
         return Stepped(awaitable.__await__(), self._step)
+
+    def later_steps(self, steps: Any, waiter: Any) -> Awaitable[Any]:
+        """Like `steps`, after a first step that was admitted, and has returned `waiter`."""
+        return Suspended(steps, self._step, waiter)
 
     def _step(self, resume: Resume, error: BaseException | None) -> Any:
         try:

@@ -41,6 +41,22 @@ class Stepped[T](Coroutine[Any, Any, T], Generator[Any, Any, T]):
         return getattr(self._inner, attribute)  # task reprs and stack dumps read `cr_frame`
 
 
+class Suspended[T](Stepped[T]):
+    """Continues a coroutine whose first step has run without `step`, and has returned `waiter`.
+
+    Await it at once. A coroutine that ends in its first step thus needs no wrapper.
+    """
+
+    def __init__(self, inner: Any, step: Callable[[Resume, Any], Any], waiter: Any) -> None:
+        self._inner, self._step, self._waiters = inner, step, [waiter]
+
+    def send(self, value: Any = None, /) -> Any:
+        """Pass the waiter on to the task, and later run until the next suspension."""
+        return self._waiters.pop() if self._waiters else self._step(self._inner.send, value)
+
+    __next__ = send
+
+
 def unwrapped(coroutine: object) -> object:
     """Return the user's coroutine inside any `Stepped`."""
     while isinstance(coroutine, Stepped):

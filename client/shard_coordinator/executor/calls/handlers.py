@@ -8,7 +8,7 @@ own call would tell the outer caller that nothing has run.
 import asyncio
 import inspect
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Mapping
+from collections.abc import Callable, Coroutine, Mapping
 from functools import partial
 from typing import Any, Final
 
@@ -40,8 +40,11 @@ _log: Final = logging.getLogger("shard_coordinator.executor")
 _HELD_BYTES_MAX: Final = 256 << 20  # of the requests in progress
 _REFUSAL_MARGIN_S: Final = 1.0  # so that a refusal reaches its caller before the deadline
 _WAIT_MAX_S: Final = 86_400.0
+_CANCELLED: Final = Outcome.UNKNOWN, "the handler was cancelled"
+_NOT_THERE: Final = Outcome.REJECTED, "the shard does not run there"
 
 type _Answer = tuple[Outcome, bytes]
+type _Steps = Coroutine[Any, Any, _Answer]
 
 
 class Handlers:
@@ -60,9 +63,11 @@ class Handlers:
         self._receiver: Final = receiver
         self._states: Final = states
         self._recorder: Final = recorder
-        self._measurers: Final[dict[str, Callable[[Any], Awaitable[Any]]]] = {}
+        self._measurers: Final[dict[str, Callable[[_Steps], _Steps]]] = {}
         self._loop: Final = asyncio.get_running_loop()
+        self._pacer: Final = runner.pacer
         self._context: Final = shared_context()
+        self._context.run(self._pacer.claim_context)
         self._tasks: Final[set[asyncio.Task[None]]] = set()
         self._threads: Final = ReusedThreads(waits_if_cancelled=True)
         self._thread_limits: Final = ThreadLimits()
@@ -83,13 +88,13 @@ class Handlers:
             call.fail(Outcome.REJECTED, "the executor is exiting")
         elif (served := self._served.get(frame.method)) is None:
             call.fail(Outcome.UNKNOWN_METHOD, "its owner has no handler; deploy owners first")
-        elif overload := self._overload(served, frame.key):
+        elif self._tasks and (overload := self._overload(served, frame.key)):
             call.fail(Outcome.OVERLOADED, overload)
         else:
             run, context = self._run(call, served), self._context.copy()
             task = asyncio.Task(run, loop=self._loop, context=context, eager_start=True)
             if not task.done():
-                self._follow(call, task)
+                self._follow(call, served, task)
 
     def _overload(self, served: Served, key: str) -> str:
         if served.count >= served.limit:
@@ -100,55 +105,66 @@ class Handlers:
             return f"its owner has {_HELD_BYTES_MAX >> 20} MiB of requests in progress"
         return ""
 
-    def _follow(self, call: Incoming, task: asyncio.Task[None]) -> None:
-        call.task = task
+    def _follow(self, call: Incoming, served: Served, task: asyncio.Task[None]) -> None:
+        """Count a call that waits. No other call can begin beside one that does not."""
+        call.task, key = task, call.frame.key
         self._tasks.add(task)
-        task.add_done_callback(self._tasks.discard)
+        served.count += 1
+        served.counts[key] = served.counts.get(key, 0) + 1
+        self._held_bytes += len(call.frame.value)
         if call.phase is not Phase.BEGUN:
             # Without an answer, its caller could not know that it has not begun.
             left_s = min(call.frame.left_s, _WAIT_MAX_S)
             wait_s = max(left_s / 2, left_s - _REFUSAL_MARGIN_S)
             text = "its owner could not begin it in time"
-            timer = self._loop.call_later(
+            call.timer = self._loop.call_later(
                 wait_s, call.refuse_unless_begun, Outcome.OVERLOADED, text
             )
-            task.add_done_callback(lambda _: timer.cancel())
+
+    def _forget(self, call: Incoming, served: Served, task: asyncio.Task[None]) -> None:
+        call.task, key = None, call.frame.key
+        self._tasks.discard(task)
+        served.count -= 1
+        if count := served.counts.pop(key) - 1:
+            served.counts[key] = count
+        self._held_bytes -= len(call.frame.value)
+        if call.timer is not None:
+            call.timer.cancel()
 
     async def _run(self, call: Incoming, served: Served) -> None:
-        frame, counts = call.frame, served.counts
-        key, size = frame.key, len(frame.value)
-        served.count += 1
-        counts[key] = counts.get(key, 0) + 1
-        self._held_bytes += size
         try:
-            await self._runner.pacer.enter()
+            while not self._pacer.admits_step():
+                await self._pacer.enter()
+            frame = call.frame
             try:
                 call.request = served.decode(frame.value)
             except Exception as error:  # noqa: BLE001 - a `__post_init__` can raise anything
                 call.fail(Outcome.BAD_REQUEST, f"its owner cannot read it: {_text(error)}")
                 return
-            if served.is_plain:
-                depth = 0 if frame.chain is None else -frame.chain[1]
-                call.turn = self._thread_limits.turn(depth, key)
-            shard = self._runner.admitting(key, frame.chain)
+            shard = self._runner.admitting(frame.key, frame.chain)
             if shard is None or served.is_plain or served.method.read_only:
                 shard = await self._wait_to_begin(call, served, shard)
-            if shard is not None:
-                call.answer(*await self._enter(call, served, shard))
+            if shard is None:
+                return
+            call.phase = Phase.ENTERED
+            with Request.whole(shard, served.method.name, served.what, (), frame.chain):
+                steps = self._handling(call, served, shard)
+                try:
+                    waiter = steps.send(None)
+                except StopIteration as end:
+                    outcome, value = end.value
+                else:
+                    outcome, value = await self._pacer.later_steps(steps, waiter)
+            call.answer(outcome, value)
         except Exception as error:  # noqa: BLE001 - user code, or a store
             self._fail(call, served, error)
         finally:
-            if call.phase is Phase.BEGUN:
-                call.fail(Outcome.UNKNOWN, "the handler was cancelled")
-            else:
-                call.fail(Outcome.REJECTED, "the shard does not run there")
+            if not call.is_over:
+                call.fail(*_CANCELLED if call.phase is Phase.BEGUN else _NOT_THERE)
             if call.turn is not None:
                 call.turn.end()
-            call.task = None
-            self._held_bytes -= size
-            served.count -= 1
-            if count := counts.pop(key) - 1:
-                counts[key] = count
+            if call.task is not None:
+                self._forget(call, served, call.task)
 
     async def _wait_to_begin(
         self, call: Incoming, served: Served, shard: Shard | None
@@ -162,39 +178,32 @@ class Handlers:
             return None
         if served.method.read_only and self._states is not None:
             await self._states.wait_before_read(shard)
-        if call.turn is not None:
+        if served.is_plain:
+            depth = 0 if frame.chain is None else -frame.chain[1]
+            call.turn = self._thread_limits.turn(depth, frame.key)
             await call.turn.wait()
+        while not self._pacer.admits_step():
+            await self._pacer.enter()
         return self._runner.admitting(frame.key, frame.chain)
 
-    async def _enter(self, call: Incoming, served: Served, shard: Shard) -> _Answer:
-        call.phase = Phase.ENTERED
-        with Request(
-            shard, None, (), what=served.what, is_whole=True, method=served.method.name
-        ) as work:
-            if call.frame.chain is not None and work.use is not None:
-                work.use.rank = call.frame.chain
-            handling: Coroutine[Any, Any, _Answer]
-            if (stores := self._stores_of(shard, served)) is None:
-                handling = self._handle(call, served, shard, None)
-            else:
-                handling = self._handle_and_save(call, served, shard, stores)
-            return await self._runner.pacer.steps(self._measured(shard, handling))
-
-    def _stores_of(self, shard: Shard, served: Served) -> StoreRequest | None:
-        is_write = not served.method.read_only
-        if self._states is not None and (own := self._states.for_call(shard, is_write=is_write)):
-            return own
-        create = self._runner.participants.new_store_request
-        return None if create is None else create(is_write=is_write)
-
-    def _measured[T](self, shard: Shard, work: Coroutine[Any, Any, T]) -> Awaitable[T]:
+    def _handling(self, call: Incoming, served: Served, shard: Shard) -> _Steps:
+        """Return the steps of the handler and of its save, which are charged to the shard."""
+        stores, is_write = None, not served.method.read_only
+        if self._states is not None:
+            stores = self._states.for_call(shard, is_write=is_write)
+        if stores is None and (create := self._runner.participants.new_store_request) is not None:
+            stores = create(is_write=is_write)
+        if stores is None:
+            steps = self._handle(call, served, shard, None)
+        else:
+            steps = self._handle_and_save(call, served, shard, stores)
         if self._recorder is None:
-            return work
+            return steps
         if (measure := self._measurers.get(shard.key)) is None:
             if len(self._measurers) >= HANDLES_MAX:
                 self._measurers.clear()
             measure = self._measurers[shard.key] = self._recorder.measurer(shard)
-        return measure(work)
+        return measure(steps)
 
     async def _handle_and_save(
         self, call: Incoming, served: Served, shard: Shard, stores: StoreRequest

@@ -7,6 +7,8 @@ import logging
 from collections.abc import Callable, Collection
 from typing import Final
 
+from msgspec import Struct
+
 from shard_coordinator.executor.calls.threads import Turn
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.base import BaseLink
@@ -34,20 +36,18 @@ class Phase(enum.Enum):
     BEGUN = enum.auto()  # its handler was called
 
 
-class Incoming:
+class Incoming(Struct, eq=False):
     """A call at its owner."""
 
-    __slots__ = ("_link", "frame", "is_over", "phase", "request", "task", "turn")
-
-    def __init__(self, link: OwnerLink, frame: Ask) -> None:
-        self._link: Final = link
-        self.frame: Final = frame
-        self.phase = Phase.WAITING
-        self.task: asyncio.Task[None] | None = None
-        self.request: object = None  # once it is decoded
-        self.turn: Turn | None = None  # for a plain handler
-        self.is_over = False
-        """Whether it was answered or dropped. Its handler must not begin then."""
+    _link: OwnerLink
+    frame: Ask
+    phase: Phase = Phase.WAITING
+    task: asyncio.Task[None] | None = None  # once it has had to wait
+    timer: asyncio.TimerHandle | None = None  # if it has had to wait before it began
+    request: object = None  # once it is decoded
+    turn: Turn | None = None  # for a plain handler
+    is_over: bool = False
+    """Whether it was answered or dropped. Its handler must not begin then."""
 
     def answer(self, outcome: Outcome, value: bytes) -> None:
         """Answer the call, unless it is over."""
