@@ -104,6 +104,21 @@ def test_a_quarantined_peer_that_cannot_reply_is_not_awaited():
     assert cluster.applied_numbers() == [*MANY]
 
 
+def test_an_outvoted_leader_steps_down_for_a_successor_that_needs_a_recovery_election():
+    cluster = led_by_n1(size=5, has_disks=False)
+    cluster.commit(*MANY)
+    cluster.run_until_settled()
+    cluster.kill_and_wipe("n3", "n4", "n5")
+    cluster.run_until(lambda: not cluster.has_leader())
+    cluster.run_for(0.1)
+    cluster.diverge("n1")
+    cluster.nodes["n2"].raft.engine.set_election_deadline(cluster.clock("n2")() + 5.0)
+    cluster.boot_all()
+    cluster.run_until(lambda: cluster.nodes["n1"].raft.engine.is_leader)
+    cluster.run_until_settled()
+    assert cluster.damaged() == {"n1"}
+
+
 def test_a_peer_that_has_the_entries_but_missed_their_commit_follows_the_log():
     cluster = led_by_n1(compaction_entries=1000)
     cluster.diverge("n3")

@@ -29,6 +29,8 @@ from coordinator.consensus.patches.base import (
 DENIAL_S: Final = 10.0
 """For how long a peer must deny the oldest entry. The first denials may answer earlier appends."""
 LOG_INTERVAL_S: Final = 10.0
+PAUSE_TIMEOUTS: Final = 3
+"""For how many election timeouts a leader that has stepped down lets the others campaign first."""
 
 
 @dataclass(slots=True)
@@ -90,9 +92,22 @@ class WithholdSnapshot(RaftPatch):
             engine.next_index[member] = max(engine.next_index[member], next_index)
         elif message["reset"] and next_index <= engine.first_index:
             self._record_denial(peer)
-            successors = sorted(raft.available() - raft.outvoted_peers - {raft.name})
-            if not any(map(raft.offer_leadership, successors)) and self._is_stuck(peer):
+            if not self._hand_over() and self._is_stuck(peer):
                 self._decide(peer)
+
+    def _hand_over(self) -> bool:
+        """Offer the leadership to a healthy peer with the whole log. False if there is none."""
+        raft = self.raft
+        available = raft.available()
+        successors = sorted(available - raft.outvoted_peers - {raft.name})
+        if not any(map(raft.offer_leadership, successors)):
+            return False
+        if not raft.quorum.is_majority(available):
+            # The peer needs a recovery election, in which nobody votes while there is a leader.
+            raft.engine.step_down()
+            pause_s = PAUSE_TIMEOUTS * raft.config.election_timeout_s[1]
+            raft.engine.set_election_deadline(raft.now + pause_s)
+        return True
 
     def _record_denial(self, peer: str) -> None:
         now = self.raft.now
