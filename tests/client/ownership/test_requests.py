@@ -20,7 +20,7 @@ from shard_coordinator import (
 )
 from shard_coordinator.testing import LocalCluster
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("virtual_time")]
 
 PING = Method[int, int]("ping")
 WAYS = ["own server", "serving", "call", "receive", "call_many"]

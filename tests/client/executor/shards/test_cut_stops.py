@@ -12,7 +12,7 @@ import pytest
 from shard_coordinator import Executor, Stored
 from shard_coordinator.testing import LocalCluster
 
-pytestmark = pytest.mark.usefixtures("virtual_time")
+pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("virtual_time")]
 
 
 class Account:
