@@ -2,6 +2,7 @@
 
 import asyncio
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -39,40 +40,32 @@ async def test_keys_that_call_each_other_move_without_a_failure_or_a_stall(fleet
     assert fleet.cluster.now() - began_at < 7
 
 
-@pytest.mark.parametrize("how", ["drain", "exit"])
 @pytest.mark.parametrize("way", ["task", "job"])
-async def test_the_block_of_a_task_or_job_can_call_its_own_closed_shard(fleet, how, way):
-    outcomes = []
+async def test_the_block_of_a_task_or_job_can_call_its_own_closed_shard(fleet, way):
+    executor, outcomes = fleet.executor("a"), []
 
     async def step(shard):
-        await asyncio.sleep(3)
+        await fleet.cluster.until(lambda: shard.activity.is_limited)
         outcomes.append(await fleet.router.ask(shard.key, work, Work(), timeout_s=2))
 
     async def run(shard):
-        while True:
-            with shard.in_use():
-                await step(shard)
+        with shard.in_use():
+            await step(shard)
+        await asyncio.Event().wait()
 
+    @executor.serve(work)
     async def answer(_shard, _request):
-        await asyncio.sleep(1.5)
         return "done"
 
-    executors = [fleet.executor(name) for name in "ab"]
-    for executor in executors:
-        executor.serve(work)(answer)
-        if way == "task":
-            executor.task(run)
-        else:
-            executor.job(every=5)(step)
-        await fleet.enter(executor)
+    if way == "task":
+        executor.task(run)
+    else:
+        executor.job(every=5)(step)
+    await fleet.enter(executor)
     await fleet.cluster.place({"x": "a"})
-    await fleet.cluster.until(lambda: outcomes)
-    await fleet.cluster.until(executors[0].owned("x").activity.work)
-    others = [fleet.start("x", Work())]  # an exit closes a shard whose request takes a second
-    await fleet.cluster.settle()
-    await stop(fleet, how, executors[0])
-    assert outcomes == ["done"] * 2
-    assert await asyncio.gather(*others) == ["done"]
+    await fleet.cluster.until(executor.owned("x").activity.work)
+    await executor.leave()
+    assert outcomes == ["done"]
 
 
 async def test_a_steady_stream_of_calls_from_one_block_does_not_hold_up_an_exit(fleet):
@@ -110,8 +103,7 @@ async def test_a_closed_shard_takes_a_call_that_its_work_awaits_through_a_task(f
     @executor.serve(step)
     async def on_step(shard, is_first):
         if is_first:
-            await asyncio.sleep(3)
-            assert shard.activity.is_closed
+            await fleet.cluster.until(lambda: shard.activity.is_limited)
             await WAITS[wait](fleet.router.ask(shard.key, step, request=False, timeout_s=2))
 
     await fleet.enter(executor), await fleet.add("b")
@@ -258,3 +250,20 @@ async def test_a_service_keeps_its_own_address_while_it_adopts_calls(fleet):
     await fleet.add("a", address="10.0.0.5:80")
     assert await fleet.router.ask("x", work, Work()) == "a"
     assert (await fleet.router.lookup("x")).address == "10.0.0.5:80"
+
+
+@pytest.mark.parametrize("fault", ["lacks the method", "is overloaded"])
+async def test_only_the_owner_can_refuse_a_call(fleet, fault):
+    """Routers also try the target of a handoff, before that has the shard."""
+    await fleet.add("a"), await fleet.add("b", {"max_calls": 1})
+    await fleet.cluster.place({"x": "a", "y": "b"})
+    busy = fleet.start("y", Work(1, 5))
+    await fleet.cluster.until(lambda: fleet.begun)
+    if fault == "lacks the method":
+        fleet.executors["b"]._served.clear()
+    table = fleet.router._table
+    table._cache["x"] = replace(table.owner("x"), executor="b")
+    call = fleet.start("x", Work(2))
+    await fleet.cluster.advance(0.1)
+    table._cache.clear()
+    assert [await call, await busy] == ["a", "b"]

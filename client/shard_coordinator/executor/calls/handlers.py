@@ -40,8 +40,9 @@ _log: Final = logging.getLogger("shard_coordinator.executor")
 _HELD_BYTES_MAX: Final = 256 << 20  # of the requests in progress
 _REFUSAL_MARGIN_S: Final = 1.0  # so that a refusal reaches its caller before the deadline
 _WAIT_MAX_S: Final = 86_400.0
+_NOT_HERE: Final = "the shard does not run there"
 _CANCELLED: Final = Outcome.UNKNOWN, "the handler was cancelled"
-_NOT_THERE: Final = Outcome.REJECTED, "the shard does not run there"
+_NOT_THERE: Final = Outcome.REJECTED, _NOT_HERE
 
 type _Answer = tuple[Outcome, bytes]
 type _Steps = Coroutine[Any, Any, _Answer]
@@ -87,14 +88,22 @@ class Handlers:
         if self._is_closed:
             call.fail(Outcome.REJECTED, "the executor is exiting")
         elif (served := self._served.get(frame.method)) is None:
-            call.fail(Outcome.UNKNOWN_METHOD, "its owner has no handler; deploy owners first")
+            self._refuse(
+                call, Outcome.UNKNOWN_METHOD, "its owner has no handler; deploy owners first"
+            )
         elif self._tasks and (overload := self._overload(served, frame.key)):
-            call.fail(Outcome.OVERLOADED, overload)
+            self._refuse(call, Outcome.OVERLOADED, overload)
         else:
             run, context = self._run(call, served), self._context.copy()
             task = asyncio.Task(run, loop=self._loop, context=context, eager_start=True)
             if not task.done():
                 self._follow(call, served, task)
+
+    def _refuse(self, call: Incoming, outcome: Outcome, text: str) -> None:
+        """Only the owner may end a call. A router also tries a former owner, and the next one."""
+        if self._runner.admitting(call.frame.key, call.frame.chain) is None:
+            outcome, text = Outcome.REJECTED, _NOT_HERE
+        call.fail(outcome, text)
 
     def _overload(self, served: Served, key: str) -> str:
         if served.count >= served.limit:
