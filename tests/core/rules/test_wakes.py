@@ -9,7 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
-from coordinator.core.model.jobs import JobRecord
+from coordinator.core.model.jobs import JOBS_MAX, JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim, NamespaceKind
@@ -171,6 +171,12 @@ def test_a_restore_keeps_the_earlier_time_and_adds_the_jobs():
     restore(state, tuple(saved.items()), (("new", JOBS[0]), ("unknown", JOBS[0])))
     assert times(state) == {"k": AT_MS, "l": LATER_MS, "m": LATER_MS, "new": 7}
     assert {wake.jobs for wake in namespace_of(state).wakes.by_key.values()} == {JOBS}
+
+
+def test_a_restore_bounds_the_jobs_of_a_sleeping_key():
+    state = asleep()
+    restore(state, jobs=tuple(("k", JobRecord(f"job {number}", 1)) for number in range(100)))
+    assert len(namespace_of(state).wakes.by_key["k"].jobs) == 2 * JOBS_MAX
 
 
 def test_a_standby_takes_the_time_of_the_backup():
