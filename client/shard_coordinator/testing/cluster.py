@@ -205,22 +205,21 @@ class LocalCluster:
 
     def _skip_idle_time(self, limit_ms: int) -> bool:
         schedulers = schedulers_of(self.url)
-        namespaces = {} if self._node is None else self._node.state.namespaces
+        node = cast("InProcessNode", self._node)
+        namespaces = node.state.namespaces
         for name in {scheduler.namespace for scheduler in schedulers} & namespaces.keys():
             state = namespaces[name]
             owned = sum(len(state.owned(executor)) for executor in state.executors)
             started = sum(one.shard_count for one in schedulers if one.namespace == name)
             if state.in_flight or started != owned + state.unassigned_count:
                 return False
-        now_ms = self._clock.wall_ms()
-        limits_ms = [limit_ms, *(scheduler.idle_ms() for scheduler in schedulers)]
-        limits_ms += (wake_in_ms(state, now_ms) for state in namespaces.values())
-        idle_ms = int(min(limits_ms))
-        if any(is_about_to_sleep(one, namespaces, idle_ms / 1000) for one in self._executors()):
+        wake_ms = wake_in_ms(node, self._clock.wall_ms())
+        idle_ms = int(min(limit_ms, wake_ms, *(scheduler.idle_ms() for scheduler in schedulers)))
+        if any(is_about_to_sleep(one, node, idle_ms / 1000) for one in self._executors()):
             return False
         self._clock.skipped_ms += idle_ms
-        if idle_ms and self._node is not None:
-            self._node.follow_clock()
+        if idle_ms:
+            node.follow_clock()
         for scheduler in schedulers:
             scheduler.skip(idle_ms)
         return idle_ms > 0

@@ -5,13 +5,13 @@ at every due time, and miss the time of `wake_in`. So a skip waits until such a 
 """
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from shard_coordinator.executor.executor import Executor
 
 if TYPE_CHECKING:
-    from coordinator.core.state.namespace import NamespaceState
+    from shard_coordinator.testing.node import InProcessNode
 
 _SWEEP_S: Final = 15.0  # a shard that is still running this long after its timeout does not end
 
@@ -21,20 +21,21 @@ def idle_timeout_s(executors: Iterable[Executor]) -> float:
     return max((one._components.runner.idle_ttl_s or 0.0 for one in executors), default=0.0)  # noqa: SLF001 - part of the kit
 
 
-def wake_in_ms(namespace: NamespaceState, now_ms: int) -> float:
+def wake_in_ms(node: InProcessNode, now_ms: int) -> float:
     """Return the time until the next key wakes. Without an executor, none does."""
-    next_ms = namespace.wakes.next_ms
-    if next_ms is None or not any(map(namespace.accepts, namespace.executors.values())):
-        return math.inf
-    return max(0, next_ms - now_ms)
+    waits_ms = (
+        max(0, next_ms - now_ms)
+        for namespace in node.state.namespaces.values()
+        if (next_ms := namespace.wakes.next_ms) is not None
+        and any(map(namespace.accepts, namespace.executors.values()))
+    )
+    return min(waits_ms, default=math.inf)
 
 
-def is_about_to_sleep(
-    executor: Executor, namespaces: Mapping[str, NamespaceState], within_s: float
-) -> bool:
+def is_about_to_sleep(executor: Executor, node: InProcessNode, within_s: float) -> bool:
     """Whether the executor has wakes, and a shard that is starting, ending or about to end."""
     components = executor._components  # noqa: SLF001 - part of the kit
-    runner, namespace = components.runner, namespaces.get(components.profile.namespace)
+    runner, namespace = components.runner, node.state.namespaces.get(components.profile.namespace)
     if not (runner.ends.wakes.sources and runner.idle_ttl_s) or namespace is None:
         return False
     started, ttl_s = runner.started(), runner.idle_ttl_s

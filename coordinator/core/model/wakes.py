@@ -1,8 +1,8 @@
 """The record of a key that must run again after its shard has ended."""
 
-from typing import Final
+from typing import Any, Final
 
-from msgspec import Struct
+from msgspec import Struct, structs
 
 from coordinator.core.model.jobs import JobRecords
 
@@ -29,3 +29,7 @@ class Wake(Struct, frozen=True, gc=False, array_like=True):
     """While the key is asleep after a clean stop, the revision in which it fell asleep."""
     jobs: JobRecords = ()
     """While the key is asleep, the records of its jobs."""
+
+    def replace(self, **changes: Any) -> Wake:
+        """Return a copy with these fields replaced."""
+        return structs.replace(self, **changes)

@@ -3,8 +3,6 @@
 from collections.abc import Iterable
 from math import inf
 
-from msgspec.structs import replace
-
 from coordinator.core.commands import Applied, Outcome, RecordJobs
 from coordinator.core.model.jobs import (
     JOBS_MAX,
@@ -52,7 +50,7 @@ def restore(txn: Transaction, saved: Iterable[tuple[str, JobRecord]], saved_at_m
         if txn.shard(key) is not None:
             txn.jobs[key] = records
         elif (wake := txn.wake(key)) is not None:
-            txn.wakes[key] = replace(wake, jobs=records)
+            txn.wakes[key] = wake.replace(jobs=records)
 
 
 def _records(txn: Transaction, key: str) -> JobRecords:

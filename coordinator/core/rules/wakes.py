@@ -8,8 +8,6 @@ owner confirms it after the stop, with the key's wake if it has one. Without tha
 
 from collections.abc import Iterable
 
-from msgspec.structs import replace
-
 from coordinator.core.commands import ConfirmedEnd, EndShards, Reason, Refused
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.model.wakes import ASLEEP_MAX, Wake
@@ -70,6 +68,6 @@ def restore(txn: Transaction, saved: Iterable[tuple[str, Wake]]) -> None:
         if own is None:
             txn.wakes[key] = wake
         elif txn.base.info.standby_epoch:
-            txn.wakes[key] = replace(wake, jobs=own.jobs)
+            txn.wakes[key] = wake.replace(jobs=own.jobs)
         elif own.is_final and (own.at_ms, own.used_ms) != (wake.at_ms, wake.used_ms):
             txn.wakes[key] = Wake(min(own.at_ms or 0, wake.at_ms or 0), jobs=own.jobs)

@@ -9,8 +9,6 @@ from collections.abc import Container, Iterable, Iterator, Mapping
 from itertools import islice, takewhile
 from weakref import WeakSet
 
-from msgspec.structs import replace
-
 from coordinator.core.model.jobs import JobRecords
 from coordinator.core.model.shard import Fate, Shard
 from coordinator.core.model.wakes import Wake
@@ -109,7 +107,7 @@ class Wakes:
             if new is None:
                 stopped = changes.clean_stops.get(key, clean_stops.get(key))
                 clean_revision = revision if old is not None and stopped == old.epoch else 0
-                changed[key] = replace(wake, clean_revision=clean_revision, jobs=jobs.get(key, ()))
+                changed[key] = wake.replace(clean_revision=clean_revision, jobs=jobs.get(key, ()))
             elif old is None:
                 if wake.jobs:
                     jobs.setdefault(key, wake.jobs)
