@@ -101,3 +101,12 @@ async def test_an_owner_keeps_no_message_above_the_limit():
 def test_a_later_version_may_add_fields_to_a_call():
     extended = frames.encode([[0, 1, "sum", "key", b"", 1.0, True, None, "new"]])
     assert frames.decode_from_caller(extended) == [Ask(1, "sum", "key", b"", 1.0, True, None)]
+
+
+async def test_an_open_link_takes_calls_only_while_its_ticket_is_valid():
+    connection, _, begun = owner_end()
+    renewals = [frames.Tickets("ended"), ask(1), frames.Tickets("ended ticket"), ask(2)]
+    connection.wire.data_received(stream(renewals))
+    [answer] = written(connection, frames.decode_from_owner)
+    assert (answer.number, answer.outcome) == (1, Outcome.NO_TICKET)
+    assert [call.frame.number for call in begun] == [2]

@@ -25,6 +25,7 @@ class Database:
 
     def __init__(self):
         self.rows, self.commits, self.error, self.reads = {}, 0, None, 0
+        self.read_s = 0.0
         self.is_up = asyncio.Event()
         self.is_up.set()
 
@@ -73,6 +74,7 @@ async def serve(fleet, form, **limits):
 
     async def read_state(_shard, _request, state):
         database.reads += 1
+        await asyncio.sleep(database.read_s)
         return state
 
     async def read_in_use(shard, _request):
@@ -152,6 +154,16 @@ async def test_a_read_waits_only_for_a_change_that_another_call_waits_for(fleet,
         await asyncio.sleep(delay_s)
         assert await fleet.router.ask("x", read, None) == database.rows["x"]
         await writing
+
+
+async def test_a_read_that_has_begun_waits_for_the_change_that_it_shows(fleet):
+    database = await serve(fleet, "state")
+    database.read_s = 0.5
+    reading = fleet.start("x", None, read)
+    await fleet.cluster.until(lambda: database.reads)
+    writing = fleet.start("x", 1, add)
+    assert (await reading, database.rows) == ([1], {"x": [1]})
+    await writing
 
 
 async def test_a_read_behind_a_write_that_hangs_does_not_begin(fleet):
