@@ -107,6 +107,6 @@ async def test_an_open_link_takes_calls_only_while_its_ticket_is_valid():
     connection, _, begun = owner_end()
     renewals = [frames.Tickets("ended"), ask(1), frames.Tickets("ended ticket"), ask(2)]
     connection.wire.data_received(stream(renewals))
+    assert [call.frame.number for call in begun] == [2]
     [answer] = written(connection, frames.decode_from_owner)
     assert (answer.number, answer.outcome) == (1, Outcome.NO_TICKET)
-    assert [call.frame.number for call in begun] == [2]

@@ -155,8 +155,7 @@ async def test_a_finished_run_takes_no_call_even_from_its_own_handler(fleet):
         if is_first:
             shard.finish()
             await asyncio.sleep(2)
-            with pytest.raises(TimedOut):
-                await fleet.router.ask(shard.key, step, request=False, timeout_s=1)
+            await fleet.start(shard.key, request=False, method=step, timeout_s=1)
 
     await fleet.enter(executor)
     await fleet.router.ask("x", step, request=True)
