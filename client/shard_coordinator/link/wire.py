@@ -5,6 +5,7 @@ The first message in each direction belongs to the handshake in `peers`. An empt
 
 import asyncio
 import math
+import threading
 from collections.abc import Callable
 from typing import Any, Final, cast
 
@@ -23,7 +24,20 @@ _CLOSE_TIMEOUT_S: Final = 0.5
 _BACKLOG_RESPONSE_S: Final = 0.5
 
 
-class Wire(asyncio.Protocol):
+class _Scratch(threading.local):
+    """Where the transports of one thread put what they read. A wire copies it out at once.
+
+    Without it, each read allocates this much, and the C library may map fresh memory for that.
+    """
+
+    def __init__(self) -> None:
+        self.view = memoryview(bytearray(256 << 10))
+
+
+_scratch: Final = _Scratch()
+
+
+class Wire(asyncio.BufferedProtocol):
     """One end of a connection between two workers."""
 
     transport: asyncio.Transport
@@ -77,13 +91,21 @@ class Wire(asyncio.Protocol):
         if self.on_room is not None:
             self._loop.call_soon(self.on_room)
 
-    def data_received(self, data: bytes) -> None:
+    def get_buffer(self, sizehint: int) -> memoryview:  # noqa: ARG002 - the protocol's name
+        """Return the memory for the next read."""
+        return _scratch.view
+
+    def buffer_updated(self, nbytes: int) -> None:
+        """Take what has been read."""
+        self.data_received(_scratch.view[:nbytes])
+
+    def data_received(self, data: bytes | memoryview) -> None:
         """Pass each complete message on."""
         self.reads += 1
         if data != _PING:
             self.responses += 1
         if self.link and not self._buffer and len(data) - 4 == int.from_bytes(data[:4]) > 0:
-            self._receive(self.link, data[4:])  # the usual case
+            self._receive(self.link, bytes(data[4:]))  # the usual case
             return
         buffer = self._buffer
         buffer += data
