@@ -71,15 +71,20 @@ async def test_the_block_of_a_task_or_job_can_call_its_own_closed_shard(fleet, w
 async def test_a_steady_stream_of_calls_from_one_block_does_not_hold_up_an_exit(fleet):
     old, _ = await fleet.add("a"), await fleet.add("b")
     await fleet.cluster.place({"x": "a", "y": "b"})
-    calls = []
+
+    async def keep_calling(after_s):
+        await asyncio.sleep(after_s)
+        while not leaving.done():
+            await fleet.router.ask("x", work, Work(sleep_s=3))
+
+    async def leave():
+        await asyncio.sleep(2)
+        await old.leave()
+
+    leaving = asyncio.create_task(leave())
     with fleet.executors["b"].owned("y").in_use():
-        for number in range(60):
-            if number == 5:
-                leaving = asyncio.create_task(old.leave())
-            calls.append(fleet.start("x", Work(number, 1.5)))
-            await asyncio.sleep(0.2)
-        assert leaving.done()
-        assert set(await asyncio.gather(*calls)) == {"a", "b"}
+        await asyncio.gather(*map(keep_calling, (0, 1, 1.5, 2.5)), return_exceptions=True)
+    assert fleet.begun == fleet.ended
 
 
 async def in_group(call):
