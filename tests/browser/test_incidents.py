@@ -116,6 +116,7 @@ async def test_the_figures_beside_a_drain_can_all_be_true(api, open_namespace):
     assert await read_text(tab, "#now-hottest") == "40.0 %"
     assert await read_text(tab, "#now-best_possible") == "40.0 %"
     assert "after the drain" in await read_text(tab, "#capacity-title")
+    assert "Static hash after the drain" in await read_text(tab, "#chart-legend")
 
     await api.acknowledge_releases(path, "e1")
     await tab.page.wait_for_selector("#drains li:has-text('4 moved, 4 starting')")

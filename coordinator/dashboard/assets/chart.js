@@ -38,6 +38,7 @@ export class Chart {
   #thresholds = {};
   #isByCount = false;
   #unit = fleetUnit(null);
+  #hashScope = "";
   #spanMs = 15 * 60000;
   #nowMs = Date.now();
   #cursor = null;
@@ -71,9 +72,9 @@ export class Chart {
   }
 
   /** Replace the data. `points` are sorted by time, `moves` are `{ms, count}`, and `crashes` have `ms`. */
-  show({ points, moves, movesKnownFromMs, hasOlder, crashes, isByCount, unit }, thresholds, nowMs) {
+  show({ points, moves, movesKnownFromMs, hasOlder, crashes, isByCount, unit, hashScope }, thresholds, nowMs) {
     [this.#movesKnownFromMs, this.#hasOlder] = [movesKnownFromMs, hasOlder];
-    [this.#isByCount, this.#unit] = [isByCount, unit];
+    [this.#isByCount, this.#unit, this.#hashScope] = [isByCount, unit, hashScope];
     [this.#points, this.#moves, this.#crashes] = [points, moves, crashes];
     [this.#thresholds, this.#nowMs] = [thresholds, nowMs];
     this.draw();
@@ -127,7 +128,7 @@ export class Chart {
       const title = this.#isByCount ? COUNT_TITLES[name] : loadTitle;
       setVisible(value.parentElement, title !== undefined);
       value.parentElement.title = this.#isByCount ? "shards per executor" : description;
-      setText(value.previousSibling, title ?? "");
+      setText(value.previousSibling, [title, name === "static_hash" && this.#hashScope].filter(Boolean).join(" "));
       setText(value, this.#isByCount ? formatTick(newest?.[name] ?? 0) : this.#unit.format(newest?.[name]));
     }
   }

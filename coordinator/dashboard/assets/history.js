@@ -2,7 +2,7 @@
 
 import { isFailover } from "./events.js";
 import { fleetUnit } from "./format.js";
-import { pointAtOwners } from "./owners.js";
+import { describeScope, pointAtOwners } from "./owners.js";
 
 const POINTS_KEPT = 4000; // 12 h at one per minute, 1 h at one per 5 s, and live points
 const HISTORY_MS = 13 * 3600000;
@@ -39,6 +39,7 @@ export class LoadHistory {
     chart.show({
       points, moves, movesKnownFromMs: log?.movesKnownFromMs ?? Infinity, hasOlder: Boolean(log?.olderBefore),
       crashes: this.#crashes, isByCount: Boolean(placement?.isByCount), unit: fleetUnit(placement),
+      hashScope: placement ? describeScope(placement) : "",
     }, { high, low, quiet, startGap }, nowMs);
   }
 

@@ -38,3 +38,10 @@ export function fleetFigures(executors) {
     coldest: coldest?.utilisation ?? 0, coldest_executor: coldest?.executor,
   };
 }
+
+/** Qualifies a figure that counts only the executors that may get shards, while others still run some. */
+export function describeScope({ executors }) {
+  const closed = executors.filter((one) => !one.may_receive && one.shards > 0);
+  if (closed.length === 0) return "";
+  return closed.every((one) => one.status === "draining") ? "after the drain" : "without the executors that get no shards";
+}

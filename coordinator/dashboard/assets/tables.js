@@ -6,6 +6,7 @@ import {
   formatTime, formatUse, hottestFirst, humanize, unitFor,
 } from "./format.js";
 import { blankRow, byId, el, link, renderList, setText, setVisible, setWidth } from "./dom.js";
+import { describeScope } from "./owners.js";
 import { hasPools } from "./pools.js";
 import { showFigures } from "./requests.js";
 
@@ -258,13 +259,6 @@ export function showCapacity(report, placement, absence) {
       setVisible(row.lastChild, hasWaiting);
       cells.forEach((text, index) => setText(row.cells[index], text));
     });
-}
-
-// The table counts only the executors that may get shards, although others may still run some.
-function describeScope({ executors }) {
-  const closed = executors.filter((one) => !one.may_receive && one.shards > 0);
-  if (closed.length === 0) return "";
-  return closed.every((one) => one.status === "draining") ? "after the drain" : "without the executors that get no shards";
 }
 
 function describeNeed(report, hasLimits, format) {
