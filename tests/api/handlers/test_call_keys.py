@@ -56,3 +56,12 @@ async def test_no_other_response_and_no_repr_shows_the_key(api: ApiClient, node,
             assert key.encode() not in await response.read(), path
     assert key not in repr(node.store.state.namespaces[namespace_name(ns_path)].info)
     assert key not in caplog.text
+
+
+async def test_no_executor_serves_methods_until_every_node_reads_format_10(api, node, monkeypatch):
+    ns_path = await api.create_namespace()
+    monkeypatch.setattr(type(node.store.consensus), "format_for_all", 9)
+    refusal = await api.heartbeat(ns_path, "e1", call_address=PORT)
+    assert (refusal.status, "needs format 10" in refusal.body["detail"]) == (409, True)
+    await api.join(ns_path, "e1")
+    assert await call_keys(api, ns_path) == []

@@ -1,6 +1,7 @@
 """Plain handlers, and the blocking classes."""
 
 import asyncio
+import math
 import threading
 import time
 
@@ -107,3 +108,35 @@ async def test_a_handlers_cpu_is_charged_to_its_shard(fleet, is_plain):
     await fleet.router.ask_many({"heavy": [], "light": []}, hop)
     shares = recorder.window().shares
     assert shares["test", "heavy"] > max(0.02, shares.get(("test", "light"), 0))
+
+
+@pytest.mark.asyncio(loop_scope="session")
+@pytest.mark.parametrize("entry", ["ask", "call", "call_many"])
+async def test_a_closed_shard_takes_the_call_that_its_thread_waits_for(cluster, namespace, entry):
+    def program():
+        executor = blocking.Executor(cluster.endpoints, namespace=namespace)
+        router = blocking.Router(cluster.endpoints, namespace=namespace)
+        switchboard, inner = blocking.Switchboard(executor, router), []
+
+        @executor.serve(hop)
+        def on_hop(shard, path=()):
+            if not path:
+                inner.append(shard.key)
+                return ""
+            shard.activity.pause_until(math.inf)
+            try:
+                if entry == "ask":
+                    router.ask("x", hop, [])
+                elif entry == "call":
+                    switchboard.call("x", on_hop, None)
+                else:
+                    switchboard.call_many({"x": []}, on_hop, None)
+            finally:
+                shard.activity.pause_until(None)
+            return ""
+
+        with executor, router:
+            router.ask("x", hop, ["x"], timeout_s=PATIENCE_S)
+        return inner
+
+    assert await asyncio.to_thread(program) == ["x"]
