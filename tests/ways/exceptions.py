@@ -35,8 +35,8 @@ def _is_cut_like_a_poller(scene):
 
 
 def _is_not_measured(scene):
-    names_no_shard = (requests.InUse, requests.StoredUse, requests.Transaction)
-    is_own_code = scene.program in (*names_no_shard, requests.BoardServing, tasks.GeneratorTask)
+    """To measure a handler would double the load of a program that calls `add_load` in it."""
+    is_own_code = issubclass(scene.program, requests.InUse | requests.Receive | tasks.GeneratorTask)
     return is_own_code or (scene.role in ("start", "stop") and scene.setup is not OWN_FINALLY)
 
 
@@ -72,7 +72,7 @@ EXCEPTIONS = {
         "It omits the short waits for a WebSocket's message and for a command's exit",
         example="WebSocket / store / drain / over",
     ),
-    "a program measures its own blocks": Documented(
+    "a program measures its own handlers": Documented(
         ("cpu",),
         _is_not_measured,
         "workers/load.md",

@@ -21,6 +21,7 @@ import pytest
 
 import shard_coordinator.testing.node  # noqa: F401 - imported once, before the forks
 from shard_coordinator import blocking
+from shard_coordinator._support.thread_gate import ThreadGate
 from shard_coordinator._support.user_code.thread_cpu import ThreadCpu
 from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.seeds import seed_test
@@ -69,6 +70,8 @@ def _advance_only_when_quiet(patch, *, has_processes):
         return 0.0
 
     patch.setattr(VirtualTime, "_real_wait_s", real_wait_s)
+    # The threads of earlier scenes would close this gate. Its waits take real time, and look quiet.
+    patch.setattr(ThreadGate, "wait", lambda *_: None)
 
 
 def _record_cpu(patch, record):
