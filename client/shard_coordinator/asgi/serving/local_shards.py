@@ -21,6 +21,7 @@ from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls import PollExchange
 from shard_coordinator.asgi.rejection import Reject, RejectedShard, as_rejection
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
+from shard_coordinator.asgi.serving.connections import close_connections
 from shard_coordinator.asgi.serving.file_check import FileCheck
 from shard_coordinator.asgi.serving.response_time import ResponseTime
 from shard_coordinator.asgi.serving.save_waits import CLIENT_LEFT, wait_with_client
@@ -111,6 +112,8 @@ class LocalShards:
             finally:
                 self.unknown.forget(shard)
                 del self._states[shard]
+                if shard.may_act():  # the generator has failed, and will start again
+                    await close_connections(shard.activity)
         await self.job_calls.wait(shard)  # or the next owner would repeat a run beside its thread
 
     @contextlib.asynccontextmanager

@@ -15,10 +15,11 @@ from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.exchange import Exchange
 from shard_coordinator.asgi.polls import ForwardedPoll, PollExchange
+from shard_coordinator.asgi.serving.connections import end_idle_connections
 from shard_coordinator.asgi.sockets.clean_ups import CleanUps
 from shard_coordinator.asgi.sockets.exchange import SocketExchange
 from shard_coordinator.asgi.sockets.message_hold import MessageHold
-from shard_coordinator.executor.deadlines import CLEANUP_S, NEVER
+from shard_coordinator.executor.deadlines import CLEANUP_S
 from shard_coordinator.ownership.activity import Activity
 from shard_coordinator.ownership.work import Work, open_work
 
@@ -81,14 +82,11 @@ class OpenRequests:
         WebSockets first finish their messages. Sessions share no state that must move with them, so
         they wait only briefly for each other.
         """
-        now = lease_now_s()
-        self._hold.update(now, until=NEVER, is_exiting=True)
-        for exchange in self._exchanges():
-            if isinstance(exchange, SocketExchange) and self._hold.keeps_open(exchange, now):
-                continue
-            # The owner runs the background tasks of a forwarded request without this worker.
-            if not exchange.is_work or (is_forwarding and exchange.is_complete):
-                exchange.disconnect(now)
+        end_idle_connections(self._exchanges(), self._hold)
+        if is_forwarding:  # the owner runs a request's background tasks without this worker
+            for exchange in self._exchanges():
+                if exchange.is_work and exchange.is_complete:
+                    exchange.disconnect(lease_now_s())
 
     def abandon_forwarded_polls(self) -> None:
         """Stop forwarding the long polls that their owners have not ended."""
