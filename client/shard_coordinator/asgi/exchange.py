@@ -24,7 +24,7 @@ from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.servers.aborts import abort_response
 from shard_coordinator.executor.deadlines import CLEANUP_S
-from shard_coordinator.ownership.activity import Activity, ClosedByStop, Use
+from shard_coordinator.ownership.activity import ClosedByStop, Use
 from shard_coordinator.ownership.load import Busy
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -126,7 +126,7 @@ class Exchange(Progress, Use):
         method: str = self._scope.get("method", "WebSocket")
         return method if method in _METHODS else "HTTP"
 
-    def latency_s(self, activity: Activity) -> float | None:  # noqa: ARG002
+    def latency_s(self, age_s: float) -> float | None:  # noqa: ARG002
         """Return the time until its response began, which a slow client does not prolong."""
         if self._scope["type"] != "http" or record_of(self._scope).is_declared_poll:
             return None

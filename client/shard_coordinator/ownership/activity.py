@@ -105,9 +105,9 @@ class Use:
             return not self.ends_with_stop
         return self.is_work and not (self.is_counted or is_looping)
 
-    def latency_s(self, activity: Activity) -> float | None:
+    def latency_s(self, age_s: float) -> float | None:
         """Return how long the client of this ending request has waited, if that means anything."""
-        return activity.age_s(self)
+        return age_s
 
     def failure(self, error: BaseException | None) -> str:
         """Say why a request that ends with this error has failed, or return ""."""
@@ -117,9 +117,9 @@ class Use:
             return "a stop of the shard has interrupted it" if self.is_counted else ""
         return error_text(error)
 
-    def end_in(self, activity: Activity, error: BaseException | None) -> None:  # noqa: ARG002
+    def end_in(self, activity: Activity, error: BaseException | None, now: float) -> None:  # noqa: ARG002
         """Record that its code has ended, with this error."""
-        activity.end(self)
+        activity.end(self, now)
 
     def disconnect(self, now: float) -> None:
         """End a use that is not work. A stop calls this repeatedly until it has ended."""
@@ -467,9 +467,10 @@ class Activity:
         """Whether the request is in progress."""
         return request in self._requests
 
-    def age_s(self, request: object) -> float:
+    def age_s(self, request: object, now: float | None = None) -> float:
         """Return for how long the request has been in progress, or 0."""
-        now = self.clock()
+        if now is None:
+            now = self.clock()
         return now - self._requests.get(request, now)
 
     def requests(self) -> list[object]:

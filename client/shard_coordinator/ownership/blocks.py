@@ -86,10 +86,10 @@ class Block(Use):
             return self.scope.is_ending
         return self._activity.is_stopping or self._activity.is_wanted
 
-    def end_in(self, activity: Activity, error: BaseException | None) -> None:
+    def end_in(self, activity: Activity, error: BaseException | None, now: float) -> None:
         """Raises `LeaseLost` in place of the cancellation with which a stop has interrupted it."""
         task, self._task = self._task, None
-        self._around, now = (), activity.clock()
+        self._around = ()
         activity.blocks.last_worker = self.worker
         if self._what != STATE_USE:
             activity.blocks.count(error, now)

@@ -121,14 +121,21 @@ class Request(Work):
         self.is_served = result is not self.shard
         return result
 
-    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
-        is_refused_halfway = error is not None and self._is_refused_halfway(error)
-        use, state = self.use, self.shard._state  # noqa: SLF001 - internal to the kit
-        is_rejected = error is not None and not is_refused_halfway and self._is_rejection(error)
-        if self.is_served and not is_rejected and use is not None and state.requests is not None:
-            latency_s = use.latency_s(self.activity)
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        if (use := self.use) is None:
+            return
+        activity, state = self.activity, self.shard._state  # noqa: SLF001 - internal to the kit
+        now, is_served, is_refused_halfway = activity.clock(), self.is_served, False
+        if error is not None:
+            if is_refused_halfway := self._is_refused_halfway(error):
+                self._report_refusal(use)
+            elif self._is_rejection(error):
+                is_served = False
+        if is_served and state.requests is not None:
+            latency_s = use.latency_s(activity.age_s(use, now))
             state.requests.record(state.key, self.method, latency_s, use.failure(error))
-        Work.__exit__(self, kind, error, trace)
+        self.release()
+        use.end_in(activity, error, now)
         if is_refused_halfway:
             raise OutcomeUnknown(f"the request has done part of its work: {error}") from error
 
@@ -141,13 +148,13 @@ class Request(Work):
 class _Handler(Block):
     """The block in which the kit calls a handler."""
 
-    def end_in(self, activity: Activity, error: BaseException | None) -> None:
+    def end_in(self, activity: Activity, error: BaseException | None, now: float) -> None:
         if error is None:
             for outer in self._around:
                 outer.has_step = True
         elif isinstance(error, asyncio.CancelledError) and activity.is_wanted:
             activity.stop_record.note_doubt("a request was cancelled by its caller")
-        super().end_in(activity, error)
+        Block.end_in(self, activity, error, now)
 
 
 class _WholeHandler(_Handler):

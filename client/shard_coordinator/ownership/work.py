@@ -41,8 +41,8 @@ and a task can outlive the work that has started it. Read it with `open_work`.""
 def open_work() -> tuple[Work, ...]:
     """Return the work around the running code, of any shard, the outermost first."""
     around = running_work.get()
-    if len(around) == 1:  # the usual case
-        return () if around[0].use is None else around
+    if len(around) <= 1:  # the usual cases
+        return () if not around or around[0].use is None else around
     return tuple([work for work in around if work.use is not None])
 
 
@@ -138,7 +138,7 @@ class Work:
         if error is not None and self._is_refused_halfway(error):
             self._report_refusal(use)
         self.release()
-        use.end_in(self.activity, error)
+        use.end_in(self.activity, error, self.activity.clock())
 
     def _is_refused_halfway(self, error: BaseException) -> bool:
         is_repeatable = self.use is None or self.use.is_repeatable

@@ -52,7 +52,8 @@ class AskResults[K, R]:
     """What `Router.ask` would have raised."""
 
 
-class _Group(msgspec.Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class _Group:
     """The calls of one `ask` or `ask_many`, which share a method, a deadline and a waiting task."""
 
     asker: Asker
@@ -60,14 +61,15 @@ class _Group(msgspec.Struct, eq=False):
     timeout_s: float
     deadline: float
     caller: Caller | None
-    calls: list[_Call] = []
+    calls: list[_Call] = field(default_factory=list)
     open_count: int = 0
     open_bytes: int = 0
     waiter: asyncio.Future[None] | None = None
     wakes_at: int = 0  # the `open_count` for which the waiter waits
 
 
-class _Call(msgspec.Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class _Call:
     """One call. To `LinkRepair`, it is a channel."""
 
     group: _Group

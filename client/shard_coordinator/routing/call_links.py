@@ -54,18 +54,20 @@ class CallLink(BaseLink):
         self._notes: list[frames.CallerFrame] = []  # the frames that are not calls
         self._is_flush_due = False
         self._opened = 0
+        self._has_one_caller = True  # as the last message of answers suggests
         wire.on_room = self.flush
 
     def add(self, call: Outgoing, *, may_flush: bool) -> None:
         """Queue a call. It leaves with the others of this iteration of the event loop.
 
-        On an idle link it leaves at once if it `may_flush`, because no others are likely to follow.
+        If it `may_flush`, it leaves at once when no others are likely to follow: the link is idle,
+        and its last answer has come alone.
         """
         number = self._opened = call.frame.number = self._opened + 1
-        is_idle = not self.channels
+        is_alone = may_flush and self._has_one_caller and not self.channels
         self.channels[number] = call
         self._queue.append(number)
-        if is_idle and may_flush:
+        if is_alone:
             self.flush()
         elif not self._is_flush_due:
             self._flush_soon()
@@ -116,15 +118,17 @@ class CallLink(BaseLink):
         except frames.UNREADABLE as error:
             _log.warning("call_link_unreadable error=%s", error)
             return False
+        self._has_one_caller = len(answers) <= 1
         for answer in answers:
-            if answer.outcome == Outcome.GOODBYE:
+            outcome = answer.outcome
+            if outcome and outcome == Outcome.GOODBYE:  # most are 0, and a member is slow to read
                 self.has_got_goodbye = True
                 self.end()
                 return False
             if (call := self.channels.pop(answer.number, None)) is None:
                 continue
-            if answer.outcome in _REJECTIONS:
-                if answer.outcome == Outcome.NO_TICKET:
+            if outcome in _REJECTIONS:
+                if outcome == Outcome.NO_TICKET:
                     self._keys.note_refusal()
                 call.retry(answer.value.decode(errors="replace"))
             else:

@@ -88,9 +88,8 @@ class Handlers:
         if self._is_closed:
             call.fail(Outcome.REJECTED, "the executor is exiting")
         elif (served := self._served.get(frame.method)) is None:
-            self._refuse(
-                call, Outcome.UNKNOWN_METHOD, "its owner has no handler; deploy owners first"
-            )
+            text = "its owner has no handler; deploy owners first"
+            self._refuse(call, Outcome.UNKNOWN_METHOD, text)
         elif self._tasks and (overload := self._overload(served, frame.key)):
             self._refuse(call, Outcome.OVERLOADED, overload)
         else:
@@ -235,15 +234,15 @@ class Handlers:
         return answer
 
     async def _handle(self, call: Incoming, served: Served, shard: Shard, stored: Any) -> _Answer:
-        inputs = self._inputs(served, shard, stored) if served.inputs else _NO_INPUTS
+        handler = self._with_inputs(served, shard, stored) if served.inputs else served.handler
         if call.is_over:
             return Outcome.REJECTED, b""
         call.phase = Phase.BEGUN
         try:
             if call.turn is None:
-                value = await served.handler(shard, call.request, **inputs)
+                value = await handler(shard, call.request)
             else:
-                handle = partial(served.handler, shard, call.request, **inputs)
+                handle = partial(handler, shard, call.request)
                 value = await self._call_in_thread(shard, handle, call.turn)
         except served.method.raises as error:
             if isinstance(error, errors.ShardCoordinatorError):
@@ -255,10 +254,12 @@ class Handlers:
             raise RuntimeError(f"{type(error).__name__} in a handler: {error}") from error
         return Outcome.RETURNED, encode_value(value)
 
-    def _inputs(self, served: Served, shard: Shard, stored: Any) -> Mapping[str, object]:
+    def _with_inputs(self, served: Served, shard: Shard, stored: Any) -> Callable[..., Any]:
         if stored is not None:
-            return {name: stored if name == "stored" else stored.value for name in served.inputs}
-        return {} if self._states is None else {"state": self._states.value(shard)}
+            inputs = {name: stored if name == "stored" else stored.value for name in served.inputs}
+        else:
+            inputs = {} if self._states is None else {"state": self._states.value(shard)}
+        return partial(served.handler, **inputs)
 
     async def _call_in_thread(self, shard: Shard, handle: Callable[[], Any], turn: Turn) -> Any:
         if self._recorder is not None:
@@ -280,9 +281,6 @@ class Handlers:
         name = served.method.name
         if self._log_throttle.allows(lease_now_s(), name):
             _log.warning("call_failed method=%s shard=%r", name, call.frame.key, exc_info=error)
-
-
-_NO_INPUTS: Final[Mapping[str, object]] = {}
 
 
 def _text(error: Exception) -> str:

@@ -5,9 +5,8 @@ import contextvars
 import enum
 import logging
 from collections.abc import Callable, Collection
+from dataclasses import dataclass
 from typing import Final
-
-from msgspec import Struct
 
 from shard_coordinator.executor.calls.threads import Turn
 from shard_coordinator.link import call_frames as frames
@@ -36,7 +35,8 @@ class Phase(enum.Enum):
     BEGUN = enum.auto()  # its handler was called
 
 
-class Incoming(Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class Incoming:
     """A call at its owner."""
 
     _link: OwnerLink
