@@ -38,7 +38,6 @@ from coordinator.core.messages import COORDINATOR
 from coordinator.core.model.events import Event, EventKind, position_at, revision_of
 from coordinator.core.model.types import TargetKind
 from coordinator.core.queries.failures import shown_note
-from coordinator.core.rules.expiry import EXPIRED
 from coordinator.core.rules.handoffs import ABORTED_BY_LEADER
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.store.watches import EVENTS
@@ -60,14 +59,7 @@ _BY_KIND: Final = Parameter(
     pattern="({0})(,({0}))*".format("|".join(EventKind)),
     pattern_error=f"is not one of {', '.join(EventKind)}",
 )
-_ACTIONS_ONLY: Final = Parameter("orders", "Return only operator actions and expiries.", "boolean")
-_EXPIRING: Final = (
-    EventKind.SHARD_UNPARKED,
-    EventKind.SHARD_UNPINNED,
-    EventKind.DRAIN_ENDED,
-    EventKind.CORDON_ENDED,
-    EventKind.BALANCER_RESUMED,
-)
+_ACTIONS_ONLY: Final = Parameter("orders", "Return only operator actions.", "boolean")
 _BEFORE: Final = Parameter(
     "before",
     "Return only events with a smaller `id`. Use it to read older pages.",
@@ -204,6 +196,7 @@ def _build_filter(ctx: RequestContext[None]) -> EventFilter:
 
 
 def _is_operator_action(event: Event) -> bool:
+    """An expiry is none, because `shardctl undo` would take it for the latest action."""
     # The leader ends its own holds, and cordons cut-off workers, under the name "coordinator".
     may_be_automatic = event.kind in (
         EventKind.SHARD_UNPARKED,
@@ -211,8 +204,6 @@ def _is_operator_action(event: Event) -> bool:
         EventKind.CORDON_STARTED,
         EventKind.CORDON_ENDED,
     )
-    if event.cause == EXPIRED and event.kind in _EXPIRING:  # an operator has set that time
-        return True
     return event.by != "" and not (may_be_automatic and event.by == COORDINATOR)
 
 

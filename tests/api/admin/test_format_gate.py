@@ -20,7 +20,7 @@ from unittest.mock import ANY, Mock
 import pytest
 
 from coordinator.core.commands import Applied, UnparkShard
-from coordinator.core.model.formats import BASE_FORMAT, DESCRIPTIONS_FORMAT
+from coordinator.core.model.formats import ACTION_DETAILS_FORMAT, BASE_FORMAT, DESCRIPTIONS_FORMAT
 from coordinator.core.model.types import CloseCause
 from coordinator.core.tracking.in_flight import is_fixed
 from coordinator.store.codec import FORMATS
@@ -222,7 +222,8 @@ async def test_an_operators_park_replaces_an_automatic_one_and_remains_the_actio
         postpone.assert_called_once_with("7", ANY)
         assert (parked.body["state"], parked.body["parked"]) == ("parked", "mine")
         assert not shards["7"].is_auto_parked
-        assert (shards["7"].epoch, cluster.state.format) == (epoch, writable_format)
+        in_force = 1 if writable_format == 1 else ACTION_DETAILS_FORMAT  # it records the author
+        assert (shards["7"].epoch, cluster.state.format) == (epoch, in_force)
 
         # An undo without an ID takes the newest operator action (`orders=true`). When the leader
         # unparks the shard for a trial, that must still be the operator's park.
@@ -287,4 +288,4 @@ async def test_clean_stops_and_the_options_of_a_park_wait_for_the_last_node(
         await cluster.upgrade_n3()
         assert (await api.heartbeat(JOBS, "e1", sequence=2)).body["accepts_clean_stops"]
         assert (await api.post(f"{JOBS}/shards/a/drain", {"expires_in_s": 60})).status == 200
-        assert cluster.state.format == 9
+        assert cluster.state.format == ACTION_DETAILS_FORMAT

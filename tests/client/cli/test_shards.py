@@ -66,7 +66,7 @@ async def test_a_missing_key_is_parked_on_request_and_for_a_time(shardctl, opera
     until = (await operator.shard(namespace, "a")).parked_until
     assert f"a is parked until {until}" in parked.err
     header, row = (await shardctl("shard list")).rows
-    assert (header[-1], row[-1]) == ("PARKED-UNTIL", until)
+    assert (header[-2:], row[-2:]) == (["PARKED-UNTIL", "PARKED-BY"], [until, "127.0.0.1"])
 
     repeated = await shardctl("shard park a --reason spam")
     assert f"this replaces its expiry ({until})" in repeated.err
