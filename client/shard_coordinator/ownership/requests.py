@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING, Final
 
 from shard_coordinator._support.contexts import RunContext, current_run
+from shard_coordinator._support.user_code.callbacks import error_text
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
@@ -147,6 +148,12 @@ class Request(Work):
 
 class _Handler(Block):
     """The block in which the kit calls a handler."""
+
+    def failure(self, error: BaseException | None) -> str:
+        is_cancelled = isinstance(error, asyncio.CancelledError)
+        if error is not None and is_cancelled and not (self._task and self._task.cancelling()):
+            return error_text(error)  # the handler has raised it, and no caller has left
+        return super().failure(error)
 
     def end_in(self, activity: Activity, error: BaseException | None, now: float) -> None:
         if error is None:

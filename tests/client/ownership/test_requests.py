@@ -230,6 +230,26 @@ async def test_a_handler_of_a_batch_cannot_end_the_process(service):
     assert await service.send("receive", handle) == "unknown"
 
 
+@pytest.mark.parametrize("error", [ValueError("poison"), asyncio.CancelledError("poison")])
+async def test_an_operator_sees_the_error_of_a_batchs_handler(service, error):
+    async def handle(_shard):
+        raise error
+
+    assert await service.send("receive", handle) == "unknown"
+    await service.cluster.advance(10)
+    assert "poison" in repr(await service.cluster.operator().shard("test", "k"))
+
+
+async def test_a_request_gets_no_late_block_of_another_shard(service):
+    async def handle(_shard):
+        other = await service.board.call("other", lambda shard: asyncio.sleep(0, shard), None)
+        other.finish()
+        with pytest.raises(Misdirected), other.in_use():
+            pass
+
+    assert await service.send("call", handle) == "delivered"
+
+
 @contextlib.asynccontextmanager
 async def task_that_sends(send):
     """Run `send(board)` in the task of the shard "feed", beside the shard "k"."""

@@ -420,7 +420,8 @@ async def test_a_job_whose_key_is_lost_during_its_block_raises(store):
     async with opened(store) as keys:
         async with keys.request() as state:
             pass
-        with pytest.raises(Misdirected, match="not saved"), state["shard"].in_use():  # noqa: PT012
+        # The use of the key inside the block is a step, so the block must not be repeated.
+        with pytest.raises(OutcomeUnknown, match="not saved"), state["shard"].in_use():  # noqa: PT012
             store.values["k"] = {"count": 5}
             await reload(keys)
             state["shard_state"]["count"] = 1
