@@ -113,9 +113,13 @@ class Use:
         """Say why a request that ends with this error has failed, or return ""."""
         if error is None:
             return ""
-        if isinstance(error, asyncio.CancelledError | GeneratorExit):  # or else its client has left
-            return "a stop of the shard has interrupted it" if self.is_counted else ""
-        return error_text(error)
+        if not isinstance(error, asyncio.CancelledError | GeneratorExit):
+            return error_text(error)
+        if self.is_counted:
+            return "a stop of the shard has interrupted it"
+        task = current_task()
+        has_client_left = isinstance(error, GeneratorExit) or (task and task.cancelling())
+        return "" if has_client_left else error_text(error)
 
     def end_in(self, activity: Activity, error: BaseException | None, now: float) -> None:  # noqa: ARG002
         """Record that its code has ended, with this error."""
