@@ -9,7 +9,6 @@ from tests.ways.exceptions import EXCEPTIONS, STRICT_PROMISES
 from tests.ways.promises import HOLDS, PROMISES
 from tests.ways.runner import ROOT, Runner
 from tests.ways.scenes import SCENES, quick_scenes
-from tests.ways.unrepaired import UNREPAIRED
 from tests.ways.ways import WAYS
 
 ROWS = [(way, setup) for way in WAYS for setup in way.setups]
@@ -44,11 +43,7 @@ def runner():
 
 
 def faults_in(results):
-    return "\n".join(
-        result.describe()
-        for result in results
-        if any((name, result.scene.way.name) not in UNREPAIRED for name in result.faults)
-    )
+    return "\n".join(result.describe() for result in results if result.faults)
 
 
 @pytest.mark.heavy
