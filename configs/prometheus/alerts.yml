@@ -314,6 +314,17 @@ groups:
         annotations:
           summary: "Scheduled jobs in {{ $labels.namespace }} are over 5 minutes late."
           runbook: docs/runbook.md#shardcoordinatorjobslate
+      - alert: ShardCoordinatorWakesLate
+        # Waits 5 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="wakes_late"}) == 1)
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="wakes_late"}) == 1)[400s:5s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="wakes_late"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorWakesLate",alertstate="firing"}
+        labels: { severity: ticket }
+        annotations:
+          summary: "Sleeping keys in {{ $labels.namespace }} are over 5 minutes late."
+          runbook: docs/runbook.md#shardcoordinatorwakeslate
       - alert: ShardCoordinatorExecutorWarning
         # Waits 5 min.
         expr: |-

@@ -24,6 +24,7 @@ from coordinator.api.admin import (
     restore,
     shard_actions,
     shards,
+    wakes,
 )
 from coordinator.api.admin import executors as admin_executors
 from coordinator.api.admin import jobs as admin_jobs
@@ -345,6 +346,7 @@ ROUTES: Final[tuple[Route, ...]] = (
     *pools.routes,
     *shards.routes,
     *shard_actions.routes,
+    *wakes.routes,
     *admin_jobs.routes,
     *balance.routes,
     *plans.routes,

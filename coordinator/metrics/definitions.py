@@ -74,6 +74,7 @@ NAMESPACE_GAUGES: Final[Definitions] = {
     "shards": ("Shards by state", ("namespace", "state")),
     "shards_unassigned": ("Shards waiting for an owner", _BY_NAMESPACE),
     "shards_reserved": ("Unassigned shards reserved for a restarting executor", _BY_NAMESPACE),
+    "shards_asleep": ("Keys that have ended and will wake; `shards` omits them", _BY_NAMESPACE),
     "shards_pinned": ("Shards pinned to an executor", _BY_NAMESPACE),
     "drains": ("Executor and host drains in effect", _BY_NAMESPACE),
     "handoffs_open": ("Handoffs in progress", _BY_NAMESPACE),
@@ -129,6 +130,7 @@ LEADER_GAUGES: Final[Definitions] = {
     "start_oldest_seconds": ("Age of the oldest start that has not completed", _BY_NAMESPACE),
     "job_oldest_seconds": ("Age of the oldest work that a shard is running", _BY_NAMESPACE),
     "job_late_seconds": ("How long the most overdue scheduled run has waited", _BY_NAMESPACE),
+    "wake_late_seconds": ("How long the most overdue sleeping key has waited", _BY_NAMESPACE),
     "shards_unmeasured": ("Shards with no load measurement yet", _BY_NAMESPACE),
     "shards_double_owned": ("Shards that two live executors report holding", _BY_NAMESPACE),
     "shards_held_astray": (

@@ -20,6 +20,7 @@ from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.conditions.health_checks import unhealthy_ages
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
+from coordinator.core.queries.conditions.wakes import wake_late_s
 from coordinator.core.queries.failures import error_pattern
 from coordinator.core.queries.holds import list_holds
 from coordinator.core.queries.pools import executors_needed, pool_statuses
@@ -97,6 +98,7 @@ def add_replicated_state(
     alarm, pause = info.mass_failure, info.pause
     families.add("shards_unassigned", vacant, name)
     families.add("shards_reserved", vacant - namespace.unassigned_count, name)
+    families.add("shards_asleep", namespace.wakes.asleep_count, name)
     families.add("shards_pinned", len(namespace.pinned), name)
     families.add("drains", len(namespace.drains), name)
     families.add("handoffs_open", len(namespace.in_flight), name)
@@ -148,7 +150,7 @@ def add_holds(families: MetricFamilies, view: LeaderView, now: float, at_ms: int
 
 
 def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
-    """Add the shards by health, the ages of the oldest start and work, and the jobs' lateness."""
+    """Add the shards by health, the ages of the oldest start and work, and what is late."""
     name, oldest_ms = view.namespace.info.name, view.soft.unstarted.oldest_ms()
     counts = namespace_health(view.namespace, view.soft, view.now)
     families.add_by_label("shard_health", {health.value: n for health, n in counts.items()}, name)
@@ -158,6 +160,7 @@ def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
     families.add("job_oldest_seconds", max(work_ages, default=0.0), name)
     lateness = view.soft.jobs.lateness(view.now).values()
     families.add("job_late_seconds", max(lateness, default=0.0), name)
+    families.add("wake_late_seconds", wake_late_s(view.namespace, at_ms), name)
 
 
 def _add_leases(

@@ -115,6 +115,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "shards": [
         calls.shards(NS, executor="e", state="owned", sort="load", limit=5, page=PAGE_TOKEN),
     ],
+    "wakes": [calls.wakes(NS, limit=5, page=PAGE_TOKEN)],
     "shard": [calls.shard(NS, "a/b"), calls.shard(NS, "a", at="2026-11-30T03:10:00Z")],
     "shard_verb": [
         calls.shard_verb(NS, "a", "drain", {"reason": "why"}),

@@ -185,6 +185,7 @@ SCENARIOS: Final = {
     "WorkRunsLong": hold("long_job", fires_after_minutes=0),
     "StartSlow": hold("slow_start", fires_after_minutes=0),
     "JobsLate": hold("jobs_late", fires_after_minutes=5),
+    "WakesLate": hold("wakes_late", fires_after_minutes=5),
     "ExecutorWarning": hold("executor_warning", fires_after_minutes=5),
     "MassFailure": Scenario(
         fires_after_minutes=0,

@@ -543,6 +543,22 @@ class Operator:
         async for view in each_shard(read, lambda view: view.key, sort=sort, limit=limit):
             yield view
 
+    async def wakes(
+        self, namespace: str, *, limit: int | None = None
+    ) -> AsyncIterator[views.WakeView]:
+        """Iterate over at most `limit` sleeping keys, earliest first, fetching pages as needed.
+
+        A key that sleeps throughout comes exactly once. One that wakes meanwhile may come again,
+        with its next time.
+        """
+
+        async def read(size: int, page: str | None) -> tuple[Sequence[views.WakeView], str | None]:
+            response = await self._send(calls.wakes(namespace, limit=size, page=page))
+            return response.wakes, response.next_page
+
+        async for view in each_shard(read, lambda view: view.key, sort=None, limit=limit):
+            yield view
+
     async def shard(self, namespace: str, key: Key, *, at: str | None = None) -> views.ShardView:
         """Get a shard and the reasons for its placement, without creating it.
 

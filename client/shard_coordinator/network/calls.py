@@ -417,6 +417,12 @@ def shards(
     )
 
 
+def wakes(namespace: str, *, limit: int, page: str | None) -> Call[views.WakesPage]:
+    """Get one page of sleeping keys."""
+    call = read_from_leader(f"{namespace_path(namespace)}/wakes", views.WakesPage)
+    return call.with_query(limit=limit, page=page)
+
+
 def shard(namespace: str, key: Key, at: str | None = None) -> Call[views.ShardView]:
     """Get a shard and the reasons for its placement, without creating it.
 

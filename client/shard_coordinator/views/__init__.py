@@ -73,6 +73,8 @@ from shard_coordinator.views.shards import (
     ShardThen,
     ShardView,
     Strike,
+    WakesPage,
+    WakeView,
 )
 
 __all__ = [
@@ -137,6 +139,8 @@ __all__ = [
     "ShardsPage",
     "Strike",
     "TrafficView",
+    "WakeView",
+    "WakesPage",
     "WhatIfView",
     "ZoneLossView",
     "ZoneView",

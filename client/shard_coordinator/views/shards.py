@@ -119,6 +119,21 @@ class ShardsPage(Struct, frozen=True):
     next_page: str | None = None
 
 
+class WakeView(Struct, frozen=True):
+    """A sleeping key."""
+
+    key: str  #: Shard key.
+    asleep_until: str  #: The time of its wake. It is in the past if the wake is late.
+
+
+class WakesPage(Struct, frozen=True):
+    """One page of sleeping keys."""
+
+    wakes: list[WakeView]  #: Sorted by time, and then by key.
+    total: int = 0  #: Number of sleeping keys on all pages.
+    next_page: str | None = None  #: Pass it as `page` to get the next page; null on the last one.
+
+
 class DeclareAnswer(Struct, frozen=True):
     """The result of declaring shards."""
 

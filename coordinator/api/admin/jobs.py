@@ -14,6 +14,7 @@ from aiohttp import web
 from coordinator.api.admin.job_views import job_run_view, job_shard_view, job_summary
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.route_table import RouteTable
+from coordinator.api.admin.shards import find_shard
 from coordinator.api.admin.submit import respond_dry_run
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.dispatch.parameters import NS, SHARD
@@ -105,13 +106,13 @@ async def run_job(ctx: RequestContext[None]) -> web.Response:
     await ctx.app.leader.confirmed()  # no executor would fetch the request from a deposed leader
     namespace, soft = leader_view(ctx)
     if boolean(ctx.query, "dry_run"):
-        shard = _runnable_shard(namespace, soft.jobs, job, key)
+        shard = _runnable_shard(ctx, soft.jobs, job)
         return respond_dry_run(ctx, f"run job {job} of shard {key} on {shard.executor}", key)
     runs, now = soft.jobs.runs, ctx.app.clock.monotonic()
     request = runs.find(namespace, run_id, now)
     if request is None:
         run = Run(id=run_id, job=job, key=key, requested_ms=ctx.app.clock.wall_ms())
-        request = runs.add(_runnable_shard(namespace, soft.jobs, job, key), run, now)
+        request = runs.add(_runnable_shard(ctx, soft.jobs, job), run, now)
     if request is None:
         detail = f"{REQUESTS_MAX} requested runs have not ended yet; retry later"
         raise ApiError("rate_limited", detail, retry_after_s=1)
@@ -126,10 +127,10 @@ def _run_id(ctx: RequestContext[None]) -> str:
     return hashlib.blake2s(key.encode(), digest_size=12).hexdigest()
 
 
-def _runnable_shard(namespace: NamespaceState, tracker: JobTracker, job: str, key: str) -> Shard:
-    if (obstacle := tracker.obstacle(namespace, job, key)) is not None:
+def _runnable_shard(ctx: RequestContext[None], tracker: JobTracker, job: str) -> Shard:
+    shard, key = find_shard(ctx), ctx.key
+    if (obstacle := tracker.obstacle(ctx.namespace, job, key)) is not None:
         raise refused(obstacle)
-    shard = namespace.shards[key]
     if shard.executor is None:
         raise ApiError("shard_unassigned", f"shard {key!r} has no owner to run the job")
     if shard.executor not in tracker.reports:

@@ -10,7 +10,7 @@ from coordinator.api.admin.declarations import batches_of, checked_keys, commit_
 from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
 from coordinator.api.admin.previews import preview_move, preview_park
 from coordinator.api.admin.route_table import RouteTable
-from coordinator.api.admin.shards import NO_SHARD, find_shard, respond_shard
+from coordinator.api.admin.shards import NO_SHARD, find_shard, require_awake, respond_shard
 from coordinator.api.admin.submit import (
     PredictedEffect,
     action_fields,
@@ -104,6 +104,7 @@ async def declare(ctx: RequestContext[DeclareRequest]) -> web.Response:
 @_shard_action(f"{SHARD}/move", "shard_orders.move", errors=(*_NOT_FOUND, "shard_parked"))
 async def move(ctx: RequestContext[MoveRequest]) -> web.Response:
     """Move a shard to an executor."""
+    require_awake(ctx)
     return await submit_command(
         ctx,
         MoveShard(**action_fields(ctx), key=ctx.key, target=ctx.body.to),
@@ -116,6 +117,7 @@ async def move(ctx: RequestContext[MoveRequest]) -> web.Response:
 @_shard_action(f"{SHARD}/pin", "shard_orders.pin", errors=_NOT_FOUND)
 async def pin(ctx: RequestContext[PinRequest]) -> web.Response:
     """Move a shard to an executor and keep it there."""
+    require_awake(ctx)
     fields, body = origin_fields(ctx), ctx.body
     until = expiry_ms(fields, body.expires_in_s)
     return await submit_command(
@@ -131,6 +133,7 @@ async def pin(ctx: RequestContext[PinRequest]) -> web.Response:
 @_shard_action(f"{SHARD}/unpin", "shard_orders.unpin")
 async def unpin(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Remove a shard's pin."""
+    require_awake(ctx)
     command = UnpinShard(**action_fields(ctx), key=ctx.key)
     would = f"unpin shard {ctx.key}"
     warnings = () if ctx.key in ctx.namespace.pinned else (f"shard {ctx.key} was not pinned",)
@@ -193,6 +196,7 @@ def _park_warnings(namespace: NamespaceState, command: ParkShard) -> Iterator[st
 @_shard_action(f"{SHARD}/undrain", "shard_orders.undrain")
 async def unpark(ctx: RequestContext[ReasonRequest]) -> web.Response:
     """Return a parked shard to service, or retry a failing one at once."""
+    require_awake(ctx)
     command = UnparkShard(**action_fields(ctx), key=ctx.key)
 
     def respond(_: Applied) -> web.Response:

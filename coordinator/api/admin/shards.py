@@ -41,6 +41,15 @@ PAGE_DEFAULT: Final = 100
 # Shards per page. Building a full page blocks the event loop for about 30 ms.
 PAGE_MAX: Final = 1000
 CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
+PAGE_PARAMETERS: Final = (
+    Parameter("limit", f"Page size. Default: {PAGE_DEFAULT}.", "integer", upper=PAGE_MAX),
+    page_parameter(page_tokens.PATTERN),
+)
+
+
+def page_limit(ctx: RequestContext[None]) -> int:
+    """Return the requested page size."""
+    return int(ctx.query.get("limit", PAGE_DEFAULT))
 
 
 @routes.read(
@@ -57,14 +66,13 @@ CLOCK_SKEW_MS: Final = 5_000  # How far `at` may be ahead of this node's clock.
             "Sort by key (default), or by a figure in descending order.",
             choices=("key", *FIGURES),
         ),
-        Parameter("limit", f"Page size. Default: {PAGE_DEFAULT}.", "integer", upper=PAGE_MAX),
-        page_parameter(page_tokens.PATTERN),
+        *PAGE_PARAMETERS,
     ),
     errors=("conflict", "recovering"),
 )
 async def list_shards(ctx: RequestContext[None]) -> web.Response:
     """List shards."""
-    page = await read_page(ctx, int(ctx.query.get("limit", PAGE_DEFAULT)))
+    page = await read_page(ctx, page_limit(ctx))
     soft = soft_state_if_leader(ctx)
     response = ShardsResponse(
         shards=[_shard_view(ctx, soft, shard) for shard in page.shards],
@@ -113,14 +121,19 @@ async def show_shard(ctx: RequestContext[None]) -> web.Response:
 
 def find_shard(ctx: RequestContext[Any]) -> Shard:
     """Return the requested shard, or raise `shard_not_found`."""
-    shard = ctx.namespace.shards.get(ctx.key)
-    if shard is None:
-        wake = ctx.namespace.wakes.by_key.get(ctx.key)
-        state = (
-            "does not exist" if wake is None else f"is asleep until {timestamp(wake.at_ms or 0)}"
-        )
-        raise ApiError("shard_not_found", f"shard {ctx.key!r} {state}")
+    require_awake(ctx)
+    if (shard := ctx.namespace.shards.get(ctx.key)) is None:
+        raise ApiError("shard_not_found", f"shard {ctx.key!r} does not exist")
     return shard
+
+
+def require_awake(ctx: RequestContext[Any]) -> None:
+    """Raise `shard_not_found` with the time of the wake, if the requested key is asleep."""
+    wake = ctx.namespace.wakes.by_key.get(ctx.key)
+    if wake is not None and ctx.key not in ctx.namespace.shards:
+        until = timestamp(wake.at_ms or 0)
+        detail = f"shard {ctx.key!r} is asleep until {until}; a router's lookup starts it earlier"
+        raise ApiError("shard_not_found", detail)
 
 
 def respond_shard(ctx: RequestContext[Any], shard: Shard, status: int) -> web.Response:

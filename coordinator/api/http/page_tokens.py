@@ -26,18 +26,41 @@ class KeyPosition(NamedTuple):
         """Decode a token, or raise `invalid`."""
         if _BY_LOAD.fullmatch(token):
             raise invalid("page", "belongs to a list by load; pass `sort=load` with it")
-        padded = token + "=" * (-len(token) % 4)
-        try:
-            text = base64.b64decode(padded, altchars=b"-_", validate=True).decode()
-        except ValueError:
-            text = ""
-        if (match := _BY_KEY.fullmatch(text)) is None:
-            raise invalid("page", "is not a valid page token; use `next_page`")
-        return cls(match[1], int(match[2] or 0))
+        return cls(*_decode(token))
 
     def __str__(self) -> str:
-        text = f"{self.last_key}\0{self.revision}"
-        return base64.urlsafe_b64encode(text.encode()).decode().rstrip("=")
+        return _encode(self.last_key, self.revision)
+
+
+class WakePosition(NamedTuple):
+    """The first entry of a page of sleeping keys. It need not exist any longer."""
+
+    at_ms: int
+    key: str
+
+    @classmethod
+    def parse(cls, token: str) -> Self:
+        """Decode a token, or raise `invalid`."""
+        key, at_ms = _decode(token)
+        return cls(at_ms, key)
+
+    def __str__(self) -> str:
+        return _encode(self.key, self.at_ms)
+
+
+def _encode(key: str, number: int) -> str:
+    return base64.urlsafe_b64encode(f"{key}\0{number}".encode()).decode().rstrip("=")
+
+
+def _decode(token: str) -> tuple[str, int]:
+    padded = token + "=" * (-len(token) % 4)
+    try:
+        text = base64.b64decode(padded, altchars=b"-_", validate=True).decode()
+    except ValueError:
+        text = ""
+    if (match := _BY_KEY.fullmatch(text)) is None:
+        raise invalid("page", "is not a valid page token; use `next_page`")
+    return match[1], int(match[2] or 0)
 
 
 class LoadPosition(NamedTuple):

@@ -65,7 +65,8 @@ class JobTracker:
         """Why the shard's job cannot run on request, even after a wait for its owner."""
         shard = namespace.shards.get(key)
         if shard is None or shard.fate is Fate.RETIRED:
-            return Refused(Reason.SHARD_NOT_FOUND, f"shard {key!r} does not exist")
+            state = "has ended" if key in namespace.wakes.by_key else "does not exist"
+            return Refused(Reason.SHARD_NOT_FOUND, f"shard {key!r} {state}")
         if shard.fate is Fate.PARKED:
             return Refused(Reason.SHARD_PARKED, f"shard {key!r} is parked; undrain it to run jobs")
         if (reports := self.reports.get(shard.executor or "")) is None:

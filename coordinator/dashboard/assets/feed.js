@@ -18,11 +18,13 @@ const PACES = {
   series: { everyMs: 5000, pauseRatio: 5 },
   jobs: SCANNING,
   parked: SCANNING,
+  wakes: OFTEN,
   shard: OFTEN,
   executor: OFTEN,
   job: SCANNING,
 };
 const CHANGED_BY_EVENTS = ["cluster", "placement", "drains", "shard", "executor"];
+const COUNTED_BY = { parked: "parked", wakes: "asleep" }; // lists, and the placement's field that counts each
 const PEERS_MS = 5000;
 export const EVENTS_WAIT_S = 25;
 const CALCULATE_MS = 20000; // plans and capacity tables occupy a thread on the leader
@@ -126,7 +128,9 @@ export class Feed {
     for (const topic of ["drains", "jobs"]) {
       this.#poll({ topic, namespace }, signal, () => this.#api.get(paths[topic](namespace), { signal }));
     }
-    this.#poll({ topic: "parked", namespace }, signal, () => this.#fetchParked(namespace, signal));
+    for (const topic of Object.keys(COUNTED_BY)) {
+      this.#poll({ topic, namespace }, signal, () => this.#fetchCounted(topic, namespace, signal));
+    }
     this.#restartEvents();
     this.#restartSubject();
   }
@@ -212,16 +216,18 @@ export class Feed {
     signal.throwIfAborted();
     const isDue = performance.now() - this.#calculatedAt >= CALCULATE_MS;
     if (isDue && response.body.shards <= AUTO_CALCULATE_SHARDS_MAX) this.calculate();
-    if (response.body.parked !== this.#placement?.body.parked) this.hurry("parked");
+    for (const [topic, field] of Object.entries(COUNTED_BY)) {
+      if (response.body[field] !== this.#placement?.body[field]) this.hurry(topic);
+    }
     // The leader caches a large placement for seconds. Receiving it again does not make it newer.
     if (response.body.at !== this.#placement?.body.at) this.#placement = response;
     return this.#placement;
   }
 
-  // The leader reads every shard for this list, so it is requested only while the placement counts any.
-  async #fetchParked(namespace, signal) {
-    if (!this.#placement?.body.parked) return { body: null };
-    return this.#api.get(paths.parked(namespace), { signal });
+  // These lists are requested only while the placement counts any. The leader reads every shard to find the parked ones.
+  async #fetchCounted(topic, namespace, signal) {
+    if (!this.#placement?.body[COUNTED_BY[topic]]) return { body: null };
+    return this.#api.get(paths[topic](namespace), { signal });
   }
 
   async #fetchSeries(namespace, signal) {

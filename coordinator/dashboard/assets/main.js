@@ -25,6 +25,7 @@ import { loadedKeys } from "./search.js";
 import { describeLive, findStaleness, showCardAges, showStatus } from "./status.js";
 import { EventsTable, ExecutorsTable, showCapacity, showPlan } from "./tables.js";
 import { showHolds, showLastMove, showLeader, showTiles } from "./tiles.js";
+import { showWakes } from "./wakes.js";
 
 const SUBJECT_TOPICS = ["shard", "executor", "job"];
 
@@ -92,6 +93,7 @@ const VIEWS = {
   drains: drawDrains,
   jobs: (body) => showJobs(body?.jobs ?? [], open),
   parked: (page) => showParked(page, open),
+  wakes: (page) => showWakes(page, open),
   plan: drawCalculations,
   capacity: drawCalculations,
 };

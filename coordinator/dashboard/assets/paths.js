@@ -12,6 +12,7 @@ export const paths = {
   capacity: (namespace) => `${base(namespace)}/balance/capacity`,
   drains: (namespace) => `${base(namespace)}/drains`,
   parked: (namespace) => `${base(namespace)}/shards?state=parked&limit=500`,
+  wakes: (namespace) => `${base(namespace)}/wakes?limit=100`,
   jobs: (namespace) => `${base(namespace)}/jobs`,
   job: (namespace, name) => `${base(namespace)}/jobs/${encodeURIComponent(name)}/shards`,
   events: (namespace, limit) => `${base(namespace)}/events?limit=${limit}`,

@@ -93,7 +93,7 @@ export function showStatus(pill, banner, { level, label, message = "" }) {
 }
 
 // The age from which a card shows its time. A calculation is not repeated after an event, so it always does.
-const CARD_LIVE_MS = { jobs: LIVE_MS, parked: LIVE_MS, series: LIVE_MS, events: LIVE_MS + 1000 * EVENTS_WAIT_S, plan: 0, capacity: 0 };
+const CARD_LIVE_MS = { jobs: LIVE_MS, parked: LIVE_MS, wakes: LIVE_MS, series: LIVE_MS, events: LIVE_MS + 1000 * EVENTS_WAIT_S, plan: 0, capacity: 0 };
 
 /** Some cards are read less often than "Live" requires, so they show their own time. */
 export function showCardAges(readings) {

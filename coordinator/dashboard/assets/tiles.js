@@ -42,6 +42,7 @@ export function showTiles(placement) {
     placement.in_flight ? `${formatInteger(placement.in_flight)} moving` : "",
     placement.parked ? `${formatInteger(placement.parked)} parked` : "",
     placement.pinned ? `${formatInteger(placement.pinned)} pinned` : "",
+    placement.asleep ? `${formatInteger(placement.asleep)} more asleep` : "",
   ].filter(Boolean).join(", "));
   byId("tile-shards-more").classList.toggle("bad", placement.vacant > 0 || placement.failing > 0);
   setText(byId("tile-spread"), formatPercent(placement.spread));

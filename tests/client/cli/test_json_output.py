@@ -20,6 +20,7 @@ READ_COMMANDS = [
     ("executor list", "executors"),
     ("executor show e1", None),
     ("shard list", "shards"),
+    ("shard wakes", "wakes"),
     ("shard show a", None),
     ("shard inspect a --at 03:10", None),
     ("job list", "jobs"),
@@ -46,6 +47,7 @@ REQUIRED_FIELDS = {"namespace": "x", "pool": "p", "executor": "e1", "key": "a", 
 FIELDS_BY_GROUP = {
     "balance": {"plan": {"moved": [], "rejected": []}, "decision": {"id": "7"}, "moved": []},
     "drain": {"id": "d-1"},
+    "shard": {"asleep_until": "2033-05-18T03:33:20.000Z"},
     "job": {"name": "sync"},
     "events": {"id": 7},
 }

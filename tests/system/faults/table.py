@@ -415,6 +415,12 @@ async def scheduled_runs_wait_for_ten_minutes(site):
     await site.nodes.request_node("n1", "POST", f"{ORDERS}/executors/e1/jobs", body)
 
 
+@reminder("WakesLate")
+async def a_key_is_due_without_an_executor(site):
+    await site.operator.create_namespace("reminders")
+    await site.operator.import_shards("reminders", [ShardRecord("ann", asleep_until_ms=1)])
+
+
 @reminder("DrainLeftOver", "PauseLeftOver", minutes=24 * 60 + 10)
 async def drain_and_pause_are_forgotten(site):
     await site.start_fleet(2)

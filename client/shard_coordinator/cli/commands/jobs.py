@@ -64,8 +64,8 @@ async def run(session: Session, *, name: str, key: str, wait: bool, timeout_s: f
 
     With --wait, exit with 0 if the run succeeds, 1 if it fails, and 5 if it is lost.
 
-    The status is 3 for an unknown shard or job, 4 if the shard is parked or the job is off for it,
-    and 6 after --timeout, which does not cancel the request.
+    The status is 3 for an unknown shard or job or a sleeping key, 4 if the shard is parked or the
+    job is off for it, and 6 after --timeout, which does not cancel the request.
 
     If a run is under way, this one follows it, and requests that wait share one run. A job that has
     used up its retries runs once more for the due time that failed. Later due times stay as they

@@ -2,7 +2,7 @@
 
 import re
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from itertools import chain
 from operator import itemgetter
 from typing import Any, Final, Literal
@@ -48,6 +48,9 @@ HISTORY: Final = output.TableLayout(
 LOOKUPS: Final = output.TableLayout(
     "keys", "shard", tuple(map(output.field_column, ("key", "shard", "state", "executor")))
 )
+WAKES: Final = output.TableLayout(
+    "wakes", "key", (output.field_column("key"), output.field_column("asleep_until"))
+)
 STDIN_BYTES_MAX: Final = 1 << 20  # the node's limit for a list of keys
 _NO_FIGURES: Final = (
     "a shard has figures only while it is among the slowest or most failing of its executor"
@@ -85,6 +88,29 @@ def _resolve_key(key: str | None, key_option: str | None) -> str:
     return given[0]
 
 
+_page_option: Final = click.option(
+    "--page", help="Continue from the `next_page` value of an earlier -o json response."
+)
+type _FetchPage = Callable[[int, str | None], Awaitable[bytes]]
+
+
+def _print_page(session: Session, body: bytes, layout: output.TableLayout) -> None:
+    session.print_list(body, layout)
+    page = msgspec.json.decode(body).get("next_page")
+    print_status(f"more shards are available: pass --page {page}" if page else "")
+
+
+async def _read_rows(
+    fetch: _FetchPage, field: str, *, sort: str | None, limit: int | None, page: str | None
+) -> list[Any]:
+    async def read(size: int, token: str | None) -> tuple[list[Any], str | None]:
+        result = msgspec.json.decode(await fetch(size, token))
+        return result[field], result.get("next_page")
+
+    rows = each_shard(read, itemgetter("key"), sort=sort, limit=limit, page=page)
+    return [row async for row in rows]
+
+
 @command(shard, "list", can_watch=True)
 @click.option("--executor", help="Only shards owned by this executor.")
 @click.option("--state", help="Only this state, such as owned, vacant or parked.")
@@ -99,7 +125,7 @@ def _resolve_key(key: str | None, key_option: str | None) -> str:
     help="Sort by key, or put the heaviest, slowest or most failing first.",
 )
 @click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Maximum number of shards.")
-@click.option("--page", help="Continue from the `next_page` value of an earlier -o json response.")
+@_page_option
 async def list_(
     session: Session,
     *,
@@ -110,7 +136,10 @@ async def list_(
     limit: int | None,
     page: str | None,
 ) -> None:
-    """List shards. With -o json, print one page."""
+    """List shards. With -o json, print one page.
+
+    A sleeping key has no shard: see `shard wakes`.
+    """
 
     async def fetch(size: int, token: str | None) -> bytes:
         call = calls.shards(
@@ -124,18 +153,10 @@ async def list_(
         )
         return await session.fetch(call)
 
-    async def read(size: int, token: str | None) -> tuple[list[Any], str | None]:
-        result = msgspec.json.decode(await fetch(size, token))
-        return result["shards"], result.get("next_page")
-
     if session.settings.output == "json":
-        body = await fetch(page_size(limit), page)
-        session.print_list(body, output.SHARDS)
-        page = msgspec.json.decode(body).get("next_page")
-        print_status(f"more shards are available: pass --page {page}" if page else "")
+        _print_page(session, await fetch(page_size(limit), page), output.SHARDS)
         return
-    shards = each_shard(read, itemgetter("key"), sort=sort, limit=limit, page=page)
-    rows = [row async for row in shards]
+    rows = await _read_rows(fetch, "shards", sort=sort, limit=limit, page=page)
     if sort in ("latency", "errors"):
         session.print_list(msgspec.json.encode({"shards": rows}), output.SHARD_REQUESTS)
         if not all(row.get("requests") for row in rows):
@@ -173,13 +194,29 @@ def _print_errors(groups: list[list[output.Row]]) -> None:
         error, *others = map(_error_text, group)
         example = f", such as {group[0]['key']}" if any(one != error for one in others) else ""
         print_status(f"{len(group)} shard(s){example}: {error}")
-    if others := sum(map(len, groups[_ERRORS_MAX:])):
-        print_status(f"{others} shard(s) have other errors")
+    if rest := sum(map(len, groups[_ERRORS_MAX:])):
+        print_status(f"{rest} shard(s) have other errors")
 
 
 def _natural_order(key: str) -> list[int | str]:
     """Sort `room-2` before `room-10`."""
     return [int(part) if at % 2 else part for at, part in enumerate(re.split("([0-9]+)", key))]
+
+
+@command(shard, "wakes", can_watch=True)
+@click.option("--limit", type=click.IntRange(min=1), metavar="N", help="Maximum number of keys.")
+@_page_option
+async def wakes(session: Session, *, limit: int | None, page: str | None) -> None:
+    """List the sleeping keys, earliest wake first. With -o json, print one page."""
+
+    async def fetch(size: int, token: str | None) -> bytes:
+        return await session.fetch(calls.wakes(session.namespace, limit=size, page=token))
+
+    if session.settings.output == "json":
+        _print_page(session, await fetch(page_size(limit), page), WAKES)
+        return
+    rows = await _read_rows(fetch, "wakes", sort=None, limit=limit, page=page)
+    session.print_list(msgspec.json.encode({"wakes": rows}), WAKES)
 
 
 @command(shard, "show", aliases=("inspect",), can_watch=True)
@@ -188,7 +225,10 @@ def _natural_order(key: str) -> list[int | str]:
     "--at", type=TIMESTAMP, help="Also show the owner at 03:10, 10m (ago) or an ISO 8601 time."
 )
 async def show(session: Session, key: str | None, key_option: str | None, at: str | None) -> None:
-    """Show a shard's owner, load and history, and explain its placement."""
+    """Show a shard's owner, load and history, and explain its placement.
+
+    For a sleeping key, print the time of its wake, and exit with 3.
+    """
     body = await session.fetch(calls.shard(session.namespace, _resolve_key(key, key_option), at))
     if not session.is_table:
         session.print_item(body, "key")

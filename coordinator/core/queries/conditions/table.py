@@ -16,6 +16,7 @@ from coordinator.core.queries.conditions import (
     health_checks,
     imports,
     vanished,
+    wakes,
 )
 from coordinator.core.queries.conditions.model import Alert, Condition, Severity
 from coordinator.core.queries.failures import MEMORY_ADVICE
@@ -105,6 +106,28 @@ CONDITIONS: Final = (
             " their max_concurrent_jobs.",
             "long_run": "If that run hangs, give its calls a timeout, and restart its executor."
             " `{ctl} job list JOB` shows the shards that are late.",
+        },
+    ),
+    Condition(
+        "wakes_late",
+        wakes.late_wakes,
+        Severity.NOTICE,
+        Alert("WakesLate", "ticket", for_minutes=5),
+        {
+            "wakes_lack_executors": "Start, undrain or uncordon an executor.",
+            "wakes_lack_room": "Raise max_shards, or shorten the idle timeout.",
+            "wakes_queued": "See `{ctl} shard wakes`, and `{ctl} shard list --health starting`."
+            " Add executors, or make their starts faster.",
+        },
+    ),
+    Condition(
+        "wakes_full",
+        wakes.full_wakes,
+        Severity.NOTICE,
+        alert=None,
+        remedies={
+            "wakes_full": "See `{ctl} shard wakes`. Let `wake_in` return None for keys without"
+            " work, or divide the keys among several namespaces."
         },
     ),
     Condition(
