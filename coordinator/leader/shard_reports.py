@@ -5,7 +5,6 @@ from collections.abc import Iterable
 
 from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops
 from coordinator.core.failures.trackers.last_errors import fenced_epoch
-from coordinator.core.failures.trackers.unasked import has_never_started
 from coordinator.leader.loop import LeaderLoop
 from coordinator.leader.shielded import run_shielded
 from coordinator.runtime.clock import Clock
@@ -78,11 +77,16 @@ class ShardReports:
                 soft.errors.record(key, executor, error, self._clock.wall_ms())
 
     def record_timeouts(
-        self, namespace: str, executor: str, failures: Iterable[tuple[str, int, float, float]]
+        self,
+        namespace: str,
+        executor: str,
+        failures: Iterable[tuple[str, int, float, float]],
+        *,
+        can_replicate: bool,
     ) -> list[str]:
         """Keep the two timeouts of failed starts, given after their keys and epochs.
 
-        Returns the keys that would stay for ever if a later leader took them to have started.
+        Returns the keys to replicate as never started.
         """
         if (view := self._loop.view(namespace)) is None:
             return []
@@ -92,14 +96,17 @@ class ShardReports:
             shard = state.shards.get(key)
             if shard is None or (shard.executor, shard.epoch) != (executor, epoch):
                 continue
-            if soft.tasks.order_for(shard) is None:
-                soft.failing_keys.record_failure(
-                    state, shard, now, idle_timeout_s=idle_s, new_timeout_s=new_s
-                )
-                if new_s and not idle_s and has_never_started(state, shard):
-                    never_started.append(key)
-            else:  # it has run, and was given up
+            if soft.tasks.order_for(shard) is not None:  # it has run, and was given up
                 soft.failing_keys.pop(key, None)
+            elif soft.failing_keys.record_failure(
+                state,
+                shard,
+                now,
+                idle_timeout_s=idle_s,
+                new_timeout_s=new_s,
+                can_replicate=can_replicate,
+            ):
+                never_started.append(key)
         return never_started
 
     def record_fences(self, namespace: str, errors: Iterable[tuple[str, int, str]]) -> None:

@@ -133,7 +133,9 @@ async def _acknowledge(
         errors = ((f.key, f.epoch, f.error) for f in failed)
         ctx.app.leader.shard_reports.record_start_errors(name, ctx.executor, errors)
         timeouts = ((f.key, f.epoch, f.idle_timeout_s, f.new_timeout_s) for f in failed)
-        never_started = ctx.app.leader.shard_reports.record_timeouts(name, ctx.executor, timeouts)
+        never_started = ctx.app.leader.shard_reports.record_timeouts(
+            name, ctx.executor, timeouts, can_replicate=accepts_ends(ctx.app)
+        )
     command = Acknowledge(
         namespace=name,
         executor=ctx.executor,
@@ -144,7 +146,7 @@ async def _acknowledge(
         at_ms=ctx.app.clock.wall_ms(),
         clean_stops=tuple(clean_stops),
         ends=tuple(ends),
-        never_started=tuple(never_started if accepts_ends(ctx.app) else ()),
+        never_started=tuple(never_started),
     )
     outcome = await ctx.app.store.execute(command)
     if isinstance(outcome, Refused):

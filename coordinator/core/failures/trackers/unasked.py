@@ -19,6 +19,9 @@ class FailingKey:
     asked_at: float
     is_new: bool
     """Whether it has never started."""
+    is_replicated: bool = False
+    """Whether the replicated state has `is_new` too. It then knows better, because it forgets that
+    when an assignment ends without a failed start, even if no heartbeat has shown the run."""
     timeout_s: float = 0.0
     failed_at: float = 0.0
     failed_epoch: int = 0
@@ -37,9 +40,17 @@ class FailingKeys(dict[str, FailingKey]):
         *,
         idle_timeout_s: float,
         new_timeout_s: float,
-    ) -> None:
-        """Record a failed start of the shard's current assignment. A timeout of 0 is none."""
-        known = self.pop(shard.key, None) or FailingKey(now, has_never_started(namespace, shard))
+        can_replicate: bool = False,
+    ) -> bool:
+        """Record a failed start of the shard's current assignment. A timeout of 0 is none.
+
+        Returns whether to replicate that the key has never started. It would stay for ever if a
+        later leader took it to have started.
+        """
+        is_new = has_never_started(namespace, shard)
+        known = self.pop(shard.key, None) or FailingKey(now, is_new)
+        if known.is_replicated:
+            known.is_new &= is_new
         if shard.key in namespace.clean_stops.epochs:  # it ran between two heartbeats
             known.is_new = False
         timeouts = [idle_timeout_s, new_timeout_s if known.is_new else 0.0]
@@ -47,6 +58,9 @@ class FailingKeys(dict[str, FailingKey]):
             known.timeout_s = min(filter(None, timeouts))
             known.failed_at, known.failed_epoch = now, shard.epoch
             self[shard.key] = known
+        needs_record = is_new and known.is_new and new_timeout_s > 0 and not idle_timeout_s
+        known.is_replicated = can_replicate and needs_record
+        return known.is_replicated
 
     def record_lookups(self, keys: Iterable[str], now: float) -> None:
         """Record that a caller has asked for these keys."""

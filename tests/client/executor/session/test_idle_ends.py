@@ -167,7 +167,8 @@ async def test_a_key_that_has_never_started_goes(fault):
         await service.until_all_have_ended()
 
 
-async def test_a_key_that_has_started_between_two_heartbeats_stays():
+@pytest.mark.parametrize("end", ["leave", "crash"])
+async def test_a_key_that_has_started_between_two_heartbeats_stays(end):
     async with outbox_service(wakes=False, idle_timeout_s=40) as service:
         service.is_database_down = True
         async with service.cluster.router() as router:
@@ -179,7 +180,8 @@ async def test_a_key_that_has_started_between_two_heartbeats_stays():
         owner = service.cluster.owners()["k"]
         await service.accept("k", owner, in_s=5)
         service.is_database_down = True
-        await service.workers.pop(owner)[0].leave()
+        worker, _ = service.workers.pop(owner)
+        await (worker.leave() if end == "leave" else service.cluster.kill(owner))
         await service.cluster.advance(90)
         assert "k" in service.namespace.shards
 

@@ -10,7 +10,7 @@ import pytest
 
 from coordinator.core.failures.decisions import unasked
 from coordinator.core.failures.trackers.unasked import FailingKeys, has_never_started
-from coordinator.core.model.shard import Strike, StrikeKind
+from coordinator.core.model.shard import Cause, Strike, StrikeKind
 from coordinator.core.model.types import NamespaceKind
 from coordinator.core.model.wakes import Wake
 from coordinator.core.rules.poison import add_strike
@@ -133,3 +133,16 @@ def test_a_later_leader_knows_that_a_key_has_never_started_until_an_assignment_e
     assert has_never_started(namespace, namespace.shards["0"])
     apply_ok(state, cmd.close_incarnation("e2"))
     assert not has_never_started(namespace, namespace.shards["0"])
+
+
+@pytest.mark.parametrize(("can_replicate", "still_ends"), [(True, False), (False, True)])
+def test_the_replicated_state_overrules_the_leader_once_it_has_the_record(
+    can_replicate, still_ends
+):
+    failing, namespace = FailingKeys(), world_with_key().namespace
+    options = {"idle_timeout_s": 0, "new_timeout_s": 5, "can_replicate": can_replicate}
+    first = namespace.shards[KEY].replace(cause=Cause.PLACED)
+    assert failing.record_failure(namespace, first, 0.0, **options) == can_replicate
+    # An owner has been lost since, and may have run the shard.
+    assert not failing.record_failure(namespace, first.replace(cause=Cause.LOST), 1.0, **options)
+    assert (KEY in failing) == still_ends
