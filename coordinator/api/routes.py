@@ -97,6 +97,7 @@ _DATA_PLANE: Final = (
             "namespace_not_found",
             "incarnation_closed",
             "stale_sequence",
+            "conflict",
             "cluster_full",
             "quota_exceeded",
             "recovering",
