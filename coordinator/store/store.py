@@ -130,7 +130,7 @@ class StateMachine:
         """Estimate the long-lived objects in use."""
         return PER_CONNECTION * self.connections() + sum(
             PER_NAMESPACE
-            + PER_SHARD * len(namespace.shards)
+            + PER_SHARD * (len(namespace.shards) + namespace.wakes.asleep_count)
             + PER_EXECUTOR * len(namespace.executors)
             + PER_EVENT * len(namespace.events)
             for namespace in self.state.namespaces.values()
