@@ -96,6 +96,8 @@ def holds_lock(coroutine: object) -> bool:
 def held_tasks(generator: Any) -> set[asyncio.Task[Any]]:
     """Return the unfinished tasks in a generator's own variables, also in a list, tuple or set."""
     tasks: set[asyncio.Task[Any]] = set()
+    if generator.ag_frame is None:  # a state generator has rejected its key
+        return tasks
     for name, value in generator.ag_frame.f_locals.items():
         if name not in generator.ag_code.co_freevars:  # those are shared with other shards
             is_small = type(value) in {list, tuple, set} and len(value) <= _HELD_TASKS_MAX
