@@ -31,6 +31,7 @@ COMMANDS: Final = {
     "heartbeats": ("bench.heartbeats", "heartbeats per CPU second, compared with etcd and Redis"),
     "writes": ("bench.writes", "replicated writes, compared with etcd"),
     "routers": ("bench.routers", "how fast a change reaches all routers, compared with etcd"),
+    "calls": ("bench.calls.command", "typed calls, compared with Redis, gRPC and PostgreSQL"),
     "batches": ("bench.batches.command", "`call_many`, compared with grouping keys by hand"),
     "fanout": ("bench.fanout", "the cost of a new key with many routers or executors"),
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),

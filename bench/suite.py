@@ -93,6 +93,7 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "heartbeats": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "writes": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),
+    "calls": Arguments(full="", quick="--rounds 1 --seconds 0.1 --keys 100"),
     "batches": Arguments(full="", quick="--rounds 1 --keys 100 1000"),
     "fanout": Arguments(full="", quick="--rounds 1 --routers 50 --executors 50"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),

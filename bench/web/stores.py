@@ -46,7 +46,7 @@ async def running_store(store: Store, parent_folder: Path) -> AsyncIterator[Runn
                 database.execute("PRAGMA journal_mode = WAL")
             yield RunningStore(f"{SQLITE_URL}{folder}/state.db", [])
         case Store.REDIS:
-            _require_redis()
+            require_redis()
             async with redis.running_server(folder) as (port, pids):
                 yield RunningStore(f"redis://127.0.0.1:{port}", pids)
         case Store.POSTGRESQL:
@@ -116,7 +116,7 @@ def _query(url: str, query: str) -> list[tuple[str, ...]]:
         return connection.execute(query).fetchall()
 
 
-def _require_redis() -> None:
+def require_redis() -> None:
     from redis.utils import HIREDIS_AVAILABLE
 
     if not REDIS.is_installed:

@@ -50,6 +50,7 @@ def test_each_result_is_checked_here_and_says_whether_it_is_simulated():
         "skewed-web-traffic": "Real",
         "leader-failover-and-shard-moves": "Real",
         "core-operations": "Real",
+        "typed-calls": "Real",
         "sizing": "Real",
     }
 
@@ -105,6 +106,13 @@ def test_the_times_to_replace_a_leader_match():
 def test_the_time_of_a_drain_matches():
     time, *_ = cells("compare", "A drain of 1,000 shards")
     assert f"1,000 shards move in {seconds(time):.1f} s" in result("core-operations")
+
+
+def test_the_cost_of_a_call_matches_and_redis_wins_with_one_caller():
+    ratio, *_ = cells("calls", "100 B, 64 callers", "Redis")
+    assert f"| {float(ratio):.2f} of a Redis command's CPU |" in result("typed-calls")
+    ratio, *_ = cells("calls", "100 B, one caller", "Redis")
+    assert (float(ratio) > 1) == ("**Redis wins** with one." in result("typed-calls"))
 
 
 def test_the_memory_matches():

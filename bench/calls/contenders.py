@@ -1,0 +1,237 @@
+"""The ways to call a key's owner. Each starts its server, and returns a function that calls it."""
+
+import asyncio
+import contextlib
+import itertools
+import ssl
+import time
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import aiohttp
+import msgspec
+
+from bench.baselines.installed import REDIS
+from bench.calls.owners import CERTIFICATE, HOST, PRIVATE_KEY, Put, encode, put
+from bench.web.stores import RunningStore, Store, require_redis, running_store
+from shard_coordinator import Misdirected, Operator, Owner, Router, blocking
+from tests.ports import free_port
+from tests.rig.cpu import tree_cpu_s
+from tests.rig.nodes import make_certificates
+from tests.rig.web_servers import WAIT_S, Servers, wait_for_port
+
+CONNECTIONS: Final = 64  # to Redis and to PostgreSQL
+_LARGE_BYTES: Final = 16 << 10
+_decode: Final = msgspec.msgpack.Decoder().decode
+
+
+@dataclass(frozen=True, slots=True)
+class Contender:
+    call: Callable[[Any, bytes], Any]
+    """Takes a key, or a list of keys if it `is_batch`, and a value. It raises if a call fails."""
+    server_cpu_s: Callable[[], float]
+    is_batch: bool = False
+    is_blocking: bool = False
+
+
+class Site:
+    """Starts each server at its first use, and keeps it until the stack is closed."""
+
+    def __init__(
+        self, servers: Servers, stack: contextlib.AsyncExitStack, keys: Sequence[str]
+    ) -> None:
+        self.keys: Final = keys
+        self._database: RunningStore | None = None
+        self._servers: Final = servers
+        self._stack: Final = stack
+        self._ports: Final[dict[str, int]] = {}
+        self._ca_file: Final = make_certificates(servers.folder / "certs", "localhost") / "ca.pem"
+
+    def _cpu_clock(self, name: str) -> Callable[[], float]:
+        """Linux's clock of a process is exact, where /proc counts in ticks of 10 ms."""
+        return partial(time.clock_gettime, ~self._servers.processes.running[name].pid << 3 | 2)
+
+    async def _start(self, name: str, **variables: str) -> int:
+        port = self._ports[name] = free_port()
+        variables["SHARDCTL_PEER_HOST"] = HOST
+        await self._servers.start(name, port, "bench.calls.owners", name, str(port), **variables)
+        return port
+
+    async def _router(self, name: str, **variables: str) -> Router:
+        """Return a router once the executor of this name owns all keys."""
+        if name not in self._ports:
+            async with Operator(self._servers.endpoints, timeout_s=WAIT_S) as operator:
+                policy = {"initial_hold_s": 0.0}
+                count = len(self.keys)
+                await operator.create_namespace(
+                    name, kind="fixed", shard_count=count, policy=policy
+                )
+            await self._start(name, **variables)
+        router = await self._stack.enter_async_context(
+            Router(self._servers.endpoints, namespace=name)
+        )
+        async with asyncio.timeout(2 * WAIT_S):
+            while not all(map(router.owner, self.keys)):  # noqa: ASYNC110 - a poll
+                await asyncio.sleep(0.1)
+        return router
+
+    async def postgresql(self) -> RunningStore:
+        """Its start blocks the event loop, so call this before there is a router."""
+        if self._database is None:
+            running = running_store(Store.POSTGRESQL, self._servers.folder)
+            self._database = await self._stack.enter_async_context(running)
+        return self._database
+
+    # Typed calls
+
+    async def ask(self, owner: str = "calls", **variables: str) -> Contender:
+        router = await self._router(owner, **variables)
+        return Contender(
+            lambda key, value: router.ask(key, put, Put(value)), self._cpu_clock(owner)
+        )
+
+    async def ask_many(self) -> Contender:
+        router = await self._router("calls")
+
+        async def call(keys: list[str], value: bytes) -> None:
+            results = await router.ask_many({key: Put(value) for key in keys}, put)
+            for error in results.errors.values():
+                raise error
+
+        return Contender(call, self._cpu_clock("calls"), is_batch=True)
+
+    async def ask_and_save(self) -> Contender:
+        database = await self.postgresql()
+        owner = await self.ask("saved", STORE_URL=database.url)
+        return Contender(owner.call, lambda: owner.server_cpu_s() + tree_cpu_s(database.pids))
+
+    async def blocking_ask(self, *, is_batch: bool = False) -> Contender:
+        await self._router("calls")
+        router = blocking.Router(self._servers.endpoints, namespace="calls")
+        await asyncio.to_thread(router.__enter__)
+        self._stack.push_async_callback(asyncio.to_thread, router.__exit__, None, None, None)
+
+        def call(key: str, value: bytes) -> int:
+            return router.ask(key, put, Put(value))
+
+        def call_many(keys: list[str], value: bytes) -> None:
+            for error in router.ask_many({key: Put(value) for key in keys}, put).errors.values():
+                raise error
+
+        chosen = call_many if is_batch else call
+        return Contender(chosen, self._cpu_clock("calls"), is_batch, is_blocking=True)
+
+    # The program's own transport
+
+    async def _http(self) -> tuple[Router, Callable[[str, object], Awaitable[Any]]]:
+        router = await self._router("http")
+        connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=self._ca_file))
+        session = await self._stack.enter_async_context(aiohttp.ClientSession(connector=connector))
+
+        async def post(url: str, body: object) -> Any:
+            async with session.post(url, data=encode(body)) as response:
+                if response.status == 421:
+                    raise Misdirected(url)
+                response.raise_for_status()
+                return _decode(await response.read())
+
+        return router, post
+
+    async def call(self) -> Contender:
+        router, post = await self._http()
+
+        def call(key: str, value: bytes) -> Awaitable[Any]:
+            def send(owner: Owner) -> Awaitable[Any]:
+                return post(f"{owner.address}/{key}", Put(value))
+
+            return router.call(key, send)
+
+        return Contender(call, self._cpu_clock("http"))
+
+    async def call_many(self) -> Contender:
+        router, post = await self._http()
+
+        async def call(keys: list[str], value: bytes) -> None:
+            result = await router.call_many({key: Put(value) for key in keys}, post)
+            if len(result.delivered) != len(keys):
+                raise RuntimeError(f"`call_many` has not delivered all keys: {result}")
+
+        return Contender(call, self._cpu_clock("http"), is_batch=True)
+
+    # Other systems
+
+    async def grpc(self) -> Contender:
+        import grpc
+
+        await wait_for_port(port := await self._start("grpc"))
+        trust = grpc.ssl_channel_credentials(self._ca_file.read_bytes())
+        options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0)]
+        options_and_name = [*options, ("grpc.ssl_target_name_override", "localhost")]
+        channel = grpc.aio.secure_channel(f"ipv4:{HOST}:{port}", trust, options_and_name)
+        await self._stack.enter_async_context(channel)
+        send = channel.unary_unary("/Keys/Put", encode, _decode)
+        return Contender(lambda key, value: send((key, Put(value))), self._cpu_clock("grpc"))
+
+    async def _redis_options(self) -> dict[str, Any]:
+        if "redis" not in self._ports:
+            require_redis()
+            port, folder = self._ports.setdefault("redis", free_port()), self._servers.folder
+            argv = [REDIS.path, "--save", "", "--dir", str(folder), "--bind", HOST, "--port", "0"]
+            argv += ["--tls-port", str(port), "--tls-auth-clients", "no"]
+            argv += ["--tls-cert-file", str(folder / CERTIFICATE)]
+            argv += ["--tls-key-file", str(folder / PRIVATE_KEY)]
+            await self._servers.processes.start("redis", argv)
+            await wait_for_port(port)
+        options = {"host": "localhost", "port": self._ports["redis"], "ssl": True}
+        # Its timeouts would cost CPU.
+        timeouts = {"socket_timeout": None, "socket_connect_timeout": None}
+        return options | timeouts | {"ssl_ca_certs": str(self._ca_file)}
+
+    async def redis(self, *, is_batch: bool = False) -> Contender:
+        from redis.asyncio import Redis
+
+        client = await self._stack.enter_async_context(Redis(**await self._redis_options()))
+        connections = asyncio.Semaphore(CONNECTIONS)
+
+        async def call(key: str, value: bytes) -> None:
+            async with connections:
+                await _command(client, key, value)
+
+        async def call_many(keys: list[str], value: bytes) -> None:
+            pipeline = client.pipeline(transaction=False)
+            for key in keys:
+                _command(pipeline, key, value)
+            await pipeline.execute()
+
+        return Contender(call_many if is_batch else call, self._cpu_clock("redis"), is_batch)
+
+    async def blocking_redis(self) -> Contender:
+        from redis import Redis
+
+        client = self._stack.enter_context(Redis(**await self._redis_options()))
+        return Contender(partial(_command, client), self._cpu_clock("redis"), is_blocking=True)
+
+    async def update(self) -> Contender:
+        import asyncpg
+
+        async def skip_reset(_connection: object) -> None:
+            """Replaces the query with which the pool would reset a connection after each use."""
+
+        database = await self.postgresql()
+        sizes = {"min_size": CONNECTIONS, "max_size": CONNECTIONS}
+        pool = await self._stack.enter_async_context(
+            asyncpg.create_pool(database.url, reset=skip_reset, **sizes)
+        )
+        await pool.execute("CREATE TABLE counts (key TEXT PRIMARY KEY, count BIGINT)")
+        rows = zip(self.keys, itertools.repeat(0))
+        await pool.executemany("INSERT INTO counts VALUES ($1, $2)", rows)
+        update = "UPDATE counts SET count = count + 1 WHERE key = $1 RETURNING count"
+        return Contender(
+            lambda key, _value: pool.fetchval(update, key), partial(tree_cpu_s, database.pids)
+        )
+
+
+def _command(redis: Any, key: str, value: bytes) -> Any:
+    return redis.set(f"value:{key}", value) if len(value) > _LARGE_BYTES else redis.incr(key)

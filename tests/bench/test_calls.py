@@ -1,0 +1,56 @@
+"""The benchmark of typed calls counts what it calls, and notices a change that was not saved."""
+
+import pytest
+
+from bench.baselines.installed import REDIS
+from bench.calls import command
+from bench.calls.contenders import Contender
+
+
+@pytest.mark.parametrize(("is_batch", "is_blocking"), [(False, False), (True, False), (True, True)])
+async def test_a_turn_divides_the_servers_cpu_by_the_keys_that_were_called(is_batch, is_blocking):
+    called = []
+
+    def call(target, value):
+        assert len(value) == 7
+        called.extend(target if is_batch else [target])
+
+    async def call_async(target, value):
+        call(target, value)
+
+    contender = Contender(
+        call if is_blocking else call_async, lambda: len(called) * 5e-6, is_batch, is_blocking
+    )
+    turn = await command.take_turn(contender, command.Workload("", 4, 7, ()), ["a", "b"], 0.0)
+    assert sorted(called) == sorted("ab" * (4 if is_batch else 2))
+    assert (turn.calls, turn.server_us) == (len(called), pytest.approx(5))
+
+
+async def measure(folder, workloads):
+    chosen = [command.WORKLOADS[name] for name in workloads]
+    names = list(command.CONTENDERS)
+    return await command.measure(folder, chosen, names, rounds=1, seconds=0.05, key_count=20)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(not REDIS.is_installed, reason="needs Redis")
+async def test_every_contender_is_measured(tmp_path):
+    pytest.importorskip("grpc")
+    pytest.importorskip("hiredis")
+    result = await measure(tmp_path, ["one", "batch", "saved"])
+    assert result.failures == []
+    rivals = [line[1] for line in result.tables["calls"].lines]
+    assert rivals == ["Redis", "A Redis pipeline", "An `UPDATE` for each"]
+    costs = {label: "".join(cells) for label, *cells in result.tables["calls-costs"].lines}
+    assert costs.keys() == {label for label, _ in command.CONTENDERS.values()}
+    assert all(float(cell.replace(",", "")) > 0 for cell in costs.values())
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+async def test_a_change_that_the_database_lacks_fails_the_run(tmp_path, monkeypatch):
+    read = command.read_saved_counts
+    monkeypatch.setattr(command, "read_saved_counts", lambda store: read(store) | {"0": 0})
+    (failure,) = (await measure(tmp_path, ["saved"])).failures
+    assert "changes were answered, but PostgreSQL has" in failure
