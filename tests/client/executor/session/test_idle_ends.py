@@ -167,7 +167,7 @@ async def test_a_key_that_has_never_started_goes(fault):
         await service.until_all_have_ended()
 
 
-@pytest.mark.parametrize("end", ["leave", "crash"])
+@pytest.mark.parametrize("end", ["leave", "evict"])
 async def test_a_key_that_has_started_between_two_heartbeats_stays(end):
     async with outbox_service(wakes=False, idle_timeout_s=40) as service:
         service.is_database_down = True
@@ -181,7 +181,11 @@ async def test_a_key_that_has_started_between_two_heartbeats_stays(end):
         await service.accept("k", owner, in_s=5)
         service.is_database_down = True
         worker, _ = service.workers.pop(owner)
-        await (worker.leave() if end == "leave" else service.cluster.kill(owner))
+        if end == "leave":
+            await worker.leave()
+        else:  # this leaves neither a clean stop nor the strike of a crash, which also keep a key
+            await service.cluster.operator().evict_executor("test", owner, reason="it is dead")
+            await service.cluster.kill(owner)
         await service.cluster.advance(90)
         assert "k" in service.namespace.shards
 
