@@ -1,6 +1,7 @@
 """Begins runs when they are due and a slot is free."""
 
 import math
+from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC
 from functools import partial
@@ -12,7 +13,7 @@ from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 from shard_coordinator.executor.jobs.attempts import Attempt, Check
 from shard_coordinator.executor.jobs.load import JobLoad
-from shard_coordinator.executor.jobs.off_checks import OffCheck
+from shard_coordinator.executor.jobs.off_checks import OffCheck, StalledChecks
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.results import Results
@@ -48,6 +49,7 @@ class Dispatcher:
         self._threads: Final = ReusedThreads()
         self._running: Final[dict[ShardJob, Attempt]] = {}
         self._with_slot: Final[set[ShardJob]] = set()  # all but those whose save is overdue
+        self._stalls: Final = defaultdict[str, StalledChecks](StalledChecks)  # by job
 
     def open(self) -> None:
         """Use the running event loop."""
@@ -100,13 +102,18 @@ class Dispatcher:
         return run.admits_jobs and not self._records.awaits_first(job.record)
 
     def _begin_or_skip(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
-        check = job.check_of_next_run
+        check, stalls = job.check_of_next_run, self._stalls[job.definition.name]
+        if check is not None and not check.is_off and stalls.excuses(job.ready_ms, now_ms):
+            check = None
         if check is not None and (call := check.due_call(now_ms)) is not None:
             attempt = Check(call, shard, job.record.next_ms, now_ms, self._load.slots, zone=UTC)
             on_end = partial(self._end_check, check, attempt)
             self._start(job, attempt, partial(check.log_error, shard), on_end)
         elif check is not None and check.is_off:
-            self._results.record_skip(job)
+            if until_ms := check.holds_run_until(job.record.next_ms, job.after(now_ms), now_ms):
+                job.postpone(until_ms)
+            else:
+                self._results.record_skip(job)
             self._queue.put(job)
         else:
             self._begin(job, shard, now_ms)
@@ -137,6 +144,8 @@ class Dispatcher:
     def _end_check(self, check: OffCheck, attempt: Attempt) -> None:
         now_ms = self._records.now_ms()
         check.take_result(attempt.result, now_ms, has_succeeded=attempt.has_succeeded)
+        stalls = self._stalls[attempt.job.name]
+        stalls.add(attempt.duration_ms, now_ms, has_succeeded=attempt.has_succeeded)
 
     def _fail(self, job: ShardJob, error: BaseException) -> None:
         self._results.record_error(job, self._running[job], error)

@@ -44,6 +44,41 @@ async def test_runs_are_skipped_while_the_job_is_off(site, argument, on, off):
     assert await runs_within(site, HOUR) == 6  # and none is made up for
 
 
+@pytest.mark.parametrize(("later", "runs"), [("on", 1), ("off", 0)])
+@pytest.mark.parametrize("cause", ["failed check", "recent check"])
+async def test_a_result_from_before_a_due_time_does_not_drop_its_run(site, cause, later, runs):
+    cron = "0,30 9 * * *" if cause == "failed check" else "28,30 9 * * *"
+    setting = Setting(cron)
+    await start(site, cron=setting.read)
+    setting.value = None
+    assert await runs_within(site, HOUR + 29 * 60) == 0
+    setting.value = OSError("no settings")
+    assert await runs_within(site, 120) == 0
+    assert not (await site.cluster.operator().jobs("test"))[0].late
+    setting.value = cron if later == "on" else None
+    assert await runs_within(site, HOUR) == runs
+    assert [due.minute for due in site.begun["a"]] == [30] * runs
+    assert setting.reads == (4 if cause == "failed check" else 3)
+
+
+@pytest.mark.parametrize(("hanging", "late_s"), [(8, 16), (1, 17)])
+async def test_checks_that_keep_hanging_do_not_hold_up_a_burst(site, hanging, late_s):
+    keys, reads = [*"abcdefgh"], []
+
+    async def cron(_shard):
+        reads.append(1)
+        if (number := len(reads) - len(keys)) <= 0:
+            return "0 9 * * *"
+        await asyncio.sleep(DAY if number <= hanging else 1.5)
+        return None
+
+    await site.start("w", schedule={"cron": cron}, keys=keys, max_concurrent_jobs=1)
+    await site.cluster.run_jobs(HOUR - 1)
+    await site.cluster.advance(1 + late_s)
+    assert len(site.done) == hanging  # after a single hang, the others are still found to be off
+    assert len(reads) - len(keys) == (3 if hanging > 1 else len(keys))
+
+
 async def test_a_frequent_job_is_checked_every_five_minutes(site):
     setting = Setting(60)
     await start(site, every=setting.read)
