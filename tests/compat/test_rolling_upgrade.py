@@ -14,7 +14,7 @@ from functools import partial
 
 import pytest
 
-from shard_coordinator import Conflict, Executor, Operator, Router
+from shard_coordinator import Executor, Operator, Router
 from tests.compat.released_programs import (
     JOBS_NAMESPACE_SETTINGS,
     ReleasedClients,
@@ -22,15 +22,13 @@ from tests.compat.released_programs import (
     released_node_program,
 )
 from tests.fencing_store import FencingStore
-from tests.system.cluster import NodeProcesses
+from tests.system.cluster import COMPACTING_SERVER, NodeProcesses
 from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
 NEWEST_FORMAT = 8
 """The highest format that the last release can read."""
-CURRENT_SERVER = ("-m", "tests.system.compacting")
-"""The Python arguments that run the current server, with frequent log compaction."""
 
 
 @pytest.fixture(params=["journal", "memory"])
@@ -46,40 +44,6 @@ async def nodes(request, tmp_path, processes, release_dir):
         yield started
 
 
-async def restart(nodes: NodeProcesses, name, program):
-    """Restart a node with `program`, the released or the current server."""
-    assert await nodes.terminate(name) == 0
-    nodes.program = program
-    await nodes.start(name)
-    await nodes.wait_until_ready(nodes.names)
-
-
-async def make_leader(nodes: NodeProcesses, operator, name):
-    async def transferred():
-        try:
-            await operator.transfer_leadership(to=name)
-        except Conflict:  # the node is still catching up
-            return False
-        return await nodes.wait_for_leader() == name
-
-    await until(transferred)
-
-
-async def write_until_snapshot(nodes: NodeProcesses, operator):
-    """Make the leader compact its log, so that an empty node needs its snapshot."""
-    leader = await nodes.wait_for_leader()
-    before = await until(lambda: nodes.cluster_view(leader))
-
-    async def has_snapshot():
-        for _ in range(10):  # add log entries without changing the state
-            await operator.create_namespace("scratch")
-            await operator.delete_namespace("scratch")
-        status = await nodes.cluster_view(leader)
-        return status and status.snapshot_index > before.applied_index
-
-    await until(has_snapshot, within_s=60)
-
-
 async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
     tmp_path, processes, nodes: NodeProcesses, release_dir
 ):
@@ -88,28 +52,28 @@ async def test_no_shard_stops_and_all_nodes_end_with_equal_state(
     clients = ReleasedClients(release_dir, tmp_path, processes)
     with FencingStore(tmp_path / "store.sqlite") as store:
         async with Operator(nodes.urls) as operator:
-            await write_until_snapshot(nodes, operator)
+            await nodes.write_until_snapshot(operator)
             await clients.start(nodes.urls)
             await clients.wait_for_more_shards()
             cluster_id = (await operator.cluster()).cluster_id
 
             # Upgrade all nodes but the last. After each, both versions take a turn as leader.
             for name in nodes.names[:-1]:
-                await restart(nodes, name, CURRENT_SERVER)
+                await nodes.restart_as(name, COMPACTING_SERVER)
                 # A released node must read the snapshot and the entries of an upgraded leader.
-                await make_leader(nodes, operator, name)
-                await write_until_snapshot(nodes, operator)
-                await restart(nodes, last, released_server)
+                await nodes.make_leader(operator, name)
+                await nodes.write_until_snapshot(operator)
+                await nodes.restart_as(last, released_server)
                 await operator.create_namespace(f"created-by-{name}")
                 await clients.wait_for_more_shards()
                 # An upgraded node must also follow a released leader.
-                await make_leader(nodes, operator, last)
-                await write_until_snapshot(nodes, operator)
+                await nodes.make_leader(operator, last)
+                await nodes.write_until_snapshot(operator)
                 await clients.wait_for_more_shards()
                 assert (await operator.cluster()).format == NEWEST_FORMAT
 
             # From here on the cluster may raise its format.
-            await restart(nodes, last, CURRENT_SERVER)
+            await nodes.restart_as(last, COMPACTING_SERVER)
             await operator.create_namespace("created-after-upgrade")
             await clients.wait_for_more_shards()
             await clients.stop_declaring_shards()
@@ -129,7 +93,7 @@ async def test_nodes_without_journals_get_them_during_the_upgrade(
         nodes.has_journal = True  # as of each node's next start
         for name in nodes.names:
             await clients.wait_for_more_shards()
-            await restart(nodes, name, CURRENT_SERVER)
+            await nodes.restart_as(name, COMPACTING_SERVER)
             assert (await until(partial(nodes.cluster_view, name))).storage == "journal"
         await clients.stop_declaring_shards()
         await assert_no_shard_stopped_or_moved(nodes, clients, store)
@@ -164,12 +128,12 @@ async def test_a_stop_is_clean_only_with_upgraded_nodes_and_an_upgraded_owner(
         async with current_executor("y") as y:
             assert not await is_move_clean("y")
             for name in nodes.names[:-1]:
-                await restart(nodes, name, CURRENT_SERVER)
-            await make_leader(nodes, operator, nodes.names[0])
+                await nodes.restart_as(name, COMPACTING_SERVER)
+            await nodes.make_leader(operator, nodes.names[0])
             assert not await is_move_clean("x")
             assert (await operator.cluster()).format == NEWEST_FORMAT
 
-            await restart(nodes, nodes.names[-1], CURRENT_SERVER)
+            await nodes.restart_as(nodes.names[-1], COMPACTING_SERVER)
             sessions = [executor._components.heartbeats for executor in (x, y)]
             await until(lambda: all(one.response.accepts_clean_stops for one in sessions))
             assert await is_move_clean("y")

@@ -13,12 +13,15 @@ from pathlib import Path
 from typing import Self
 
 from coordinator.demo.nodes import ClusterView
+from shard_coordinator import Conflict
 from tests.rig.nodes import Nodes
 from tests.rig.processes import Processes
 from tests.waiting import until
 
 REQUEST_TIMEOUT_S = 10.0
 EXIT_TIMEOUT_S = 20.0
+COMPACTING_SERVER = ("-m", "tests.system.compacting")
+"""The Python arguments that run the current server, with frequent log compaction."""
 
 
 class NodeProcesses(Nodes):
@@ -85,6 +88,37 @@ class NodeProcesses(Nodes):
         view = await self.cluster_view(name)
         assert view is not None, f"{name} does not respond"
         return view
+
+    async def restart_as(self, name, program):
+        """Restart a node with `program`, the released or the current server."""
+        assert await self.terminate(name) == 0
+        self.program = program
+        await self.start(name)
+        await self.wait_until_ready(self.names)
+
+    async def make_leader(self, operator, name):
+        async def transferred():
+            try:
+                await operator.transfer_leadership(to=name)
+            except Conflict:  # the node is still catching up
+                return False
+            return await self.wait_for_leader() == name
+
+        await until(transferred)
+
+    async def write_until_snapshot(self, operator):
+        """Make the leader compact its log, so that an empty node needs its snapshot."""
+        leader = await self.wait_for_leader()
+        before = await until(lambda: self.cluster_view(leader))
+
+        async def has_snapshot():
+            for _ in range(10):  # add log entries without changing the state
+                await operator.create_namespace("scratch")
+                await operator.delete_namespace("scratch")
+            status = await self.cluster_view(leader)
+            return status and status.snapshot_index > before.applied_index
+
+        await until(has_snapshot, within_s=60)
 
     async def leader_and_followers(self) -> tuple[str, list[str]]:
         leader = await self.wait_for_leader()
