@@ -35,6 +35,7 @@ COMMANDS: Final = {
     "batches": ("bench.batches.command", "`call_many`, compared with grouping keys by hand"),
     "fanout": ("bench.fanout", "the cost of a new key with many routers or executors"),
     "scale": ("bench.scale", "bulk work and memory with up to a million shards"),
+    "wakes": ("bench.wakes.command", "a million sleeping keys, and many that wake at once"),
     "leader": ("bench.leader.command", "an old, busy cluster, and 1,000 idle namespaces"),
     "capacity": ("bench.capacity.command", "the nodes' CPU at rest, and the largest fleet"),
     "web": ("bench.web.command", "the ASGI middleware, compared with Redis and PostgreSQL"),

@@ -97,6 +97,8 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "batches": Arguments(full="", quick="--rounds 1 --keys 100 1000"),
     "fanout": Arguments(full="", quick="--rounds 1 --routers 50 --executors 50"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),
+    "wakes-size": Arguments(full="size", quick="size --rounds 1 --keys 20000"),
+    "wakes-wave": Arguments(full="wave", quick="wave --rounds 1 --keys 1000"),
     "leader-busy": Arguments(full="busy", quick="busy --quick"),
     "leader-idle": Arguments(full="idle", quick="idle --quick"),
     "capacity": Arguments(full="", quick="--quick"),

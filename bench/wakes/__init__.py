@@ -1,0 +1,1 @@
+"""What sleeping keys cost, and how fast they wake."""
