@@ -4,7 +4,7 @@
 `system` runs whole nodes with executors, routers and an operator.
 `limits` adds pools and ceilings to that, and `ending` uses an open namespace whose shards end by
 themselves. `stored` adds counters in a `Stored`, and `tasks` adds failing tasks, hung starts and a
-changing list of keys.
+changing list of keys. `wakes` ends shards that have work left.
 
 Each can disable safety measures by name, to show that they are needed: *patches* to the
 Raft library in the first two, and ownership *rules* in the others.
@@ -21,7 +21,7 @@ from typing import Final, Protocol
 from coordinator.consensus.node import PATCHES
 from tests.sim import consensus, outvoted
 from tests.sim.faults import Event
-from tests.sim.system import ending, limits, rules, scheduled, stored, system, tasks
+from tests.sim.system import ending, limits, rules, scheduled, stored, system, tasks, wakes
 
 
 class Outcome(Protocol):
@@ -138,7 +138,13 @@ SCHEDULED: Final = replace(
     run_seed=scheduled.run_seed,
     script=lambda seed, _without, only: scheduled.JobScenario(seed, only).script,
 )
+WAKES: Final = replace(
+    SYSTEM,
+    name="wakes",
+    run_seed=wakes.run_seed,
+    script=lambda seed, _without, only: wakes.WakeScenario(seed, only).script,
+)
 SCOPES: Final[Mapping[str, Scope]] = {
     scope.name: scope
-    for scope in (CONSENSUS, OUTVOTED, SYSTEM, LIMITS, ENDING, STORED, TASKS, SCHEDULED)
+    for scope in (CONSENSUS, OUTVOTED, SYSTEM, LIMITS, ENDING, STORED, TASKS, SCHEDULED, WAKES)
 }

@@ -44,17 +44,18 @@ class LookupWorkload(Program):
         router = Router(endpoints, namespace=NAMESPACE, clock=clock, **common)
         operator = Operator(endpoints, monotonic=clock, **common)
 
-        async def keep_looking_up(key: str) -> None:
-            while not self.have_faults_ended():
-                await asyncio.sleep(rng.uniform(0.0, 2.0))
-                with contextlib.suppress(ShardCoordinatorError):
-                    await router.lookup(key, timeout_s=2.0)
-            await _retry_until_success(lambda: router.lookup(key, timeout_s=2.0))
-
-        await asyncio.gather(*map(keep_looking_up, self.keys))
+        await asyncio.gather(*(self.visit(router, key, rng) for key in self.keys))
         await _retry_until_success(lambda: operator.declare_shards(NAMESPACE, [DECLARED_KEY]))
         self.is_done = True
         await asyncio.get_running_loop().create_future()  # stay alive until the run ends
+
+    async def visit(self, router: Router, key: str, rng: random.Random) -> None:
+        """Make all the lookups of one key."""
+        while not self.have_faults_ended():
+            await asyncio.sleep(rng.uniform(0.0, 2.0))
+            with contextlib.suppress(ShardCoordinatorError):
+                await router.lookup(key, timeout_s=2.0)
+        await _retry_until_success(lambda: router.lookup(key, timeout_s=2.0))
 
 
 async def _retry_until_success(request) -> None:

@@ -249,8 +249,8 @@ class Scenario:
             for name in names
         }
 
-    def _add_lookups(self) -> None:
-        lookups = LookupWorkload(
+    def _add_lookups(self, workload: type[LookupWorkload] = LookupWorkload) -> None:
+        lookups = workload(
             self.context,
             self._make_machine("v1"),
             self.keys,
@@ -357,10 +357,7 @@ class Scenario:
         stable_for_s = STABLE_LEASES * self.config.lease_s
         settled_at_s: float | None = None
         while not self._has_violation():
-            unmet = self.convergence.unmet_condition()
-            if self.injector.member_changes.started > self.injector.member_changes.finished:
-                unmet = "a membership change is not finished"
-            if unmet is not None:
+            if (unmet := self._unmet_condition()) is not None:
                 settled_at_s = None
                 if world.now > faults_ended_s + self.config.convergence_timeout_s:
                     self.checker.fail(
@@ -372,6 +369,11 @@ class Scenario:
                 self.settled_s = max(0.0, settled_at_s - faults_ended_s)
                 return
             world.run_for(CHECK_INTERVAL_S, stop_when=self._has_violation)
+
+    def _unmet_condition(self) -> str | None:
+        if self.injector.member_changes.started > self.injector.member_changes.finished:
+            return "a membership change is not finished"
+        return self.convergence.unmet_condition()
 
     def _inject(self, event: Event) -> None:
         self.checker.log(str(event))
