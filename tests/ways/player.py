@@ -46,11 +46,9 @@ def play(scene, folder, patch):
     _played.append(world := World(scene, folder))
     loop_thread = blocking._loop()
     _advance_only_when_quiet(patch, has_processes=scene.program.starts_processes)
-    if scene.program.starts_processes:
-        supervisors.use_virtual_time(patch, loop_thread._loop, folder)
     _record_cpu(patch, world.record)
 
-    performance = loop_thread.start(perform(world))
+    performance = loop_thread.start(_begin_and_perform(world, patch))
     while not performance.done() and loop_thread._thread.is_alive():
         concurrent.futures.wait([performance], 0.2)
     loop_thread._loop.call_soon_threadsafe(loop_thread._loop.stop)
@@ -60,6 +58,13 @@ def play(scene, folder, patch):
     else:
         world.record.has_loop_ended = True
     return world.record
+
+
+async def _begin_and_perform(world, patch):
+    await world.begin()  # it sets the clock, so no timer may be older
+    if world.scene.program.starts_processes:
+        supervisors.use_virtual_time(patch, world.folder)
+    await perform(world)
 
 
 def _advance_only_when_quiet(patch, *, has_processes):

@@ -13,7 +13,6 @@ from tests.ways.stops import SENDER
 
 async def perform(world):
     scene = world.scene
-    await world.begin()
     if scene.program.is_called_by_a_shard:
         await (world.create if scene.stop.needs_key_list else world.cluster.declare)(SENDER)
     await world.create(KEY)

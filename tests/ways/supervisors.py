@@ -29,8 +29,8 @@ def _open_clock():
         return memoryview(mmap.mmap(file.fileno(), 8)).cast("d")
 
 
-def use_virtual_time(patch, loop, folder):
-    """Give the loop's time to the commands that this process starts from now on."""
+def use_virtual_time(patch, folder):
+    """Give the running loop's time to the commands that this process starts from now on."""
     import asyncio
     from pathlib import Path
 
@@ -38,7 +38,7 @@ def use_virtual_time(patch, loop, folder):
 
     (path := Path(folder, "clock")).touch()
     patch.setenv(_CLOCK_FILE, str(path))
-    clock, other_loops = _open_clock(), []
+    loop, clock, other_loops = asyncio.get_running_loop(), _open_clock(), []
     older_children = set(kernel.children(os.getpid()))
 
     def now_s():
@@ -65,7 +65,7 @@ def use_virtual_time(patch, loop, folder):
     patch.setattr(runner, "_LAUNCHER", __file__)
     patch.setattr(asyncio.events, "new_event_loop", new_event_loop)
     patch.setenv("WAYS_KIT_FOLDER", str(Path(runner.__file__).parents[1]))
-    loop.call_soon_threadsafe(wake_others)
+    wake_others()
 
 
 def _supervise():

@@ -34,7 +34,7 @@ class Command(Task):
             return ("OSError",)  # it exits with status 1
         if stop.name == "kill":  # `LocalCluster` would leave the pipe to the supervisor open
             return ()
-        if stop.name == "idle":  # a command is no use of its shard, so it has its usual limit
+        if stop.name in ("idle", "sleep"):  # a command is no use, so it has its usual limit
             return ("short",)
         return [body for body in stop.bodies if body not in ("late_use", "thread")]
 
