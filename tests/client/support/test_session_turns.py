@@ -110,3 +110,50 @@ def test_a_function_can_lend_the_session_again(session):
 
     in_threads(session, add_four)
     assert session.query(Row).count() == 16
+
+
+def test_the_programs_own_lock_causes_no_deadlock(session):
+    lock, all_added = threading.Lock(), threading.Barrier(2, timeout=PATIENCE_S)
+
+    def add(number):
+        with lock:
+            session.add(Row(id=number))
+        all_added.wait()  # like a sender that waits for a frozen owner
+        with lock:
+            session.commit()
+
+    in_threads(session, add, 2)
+    assert session.query(Row).count() == 2
+
+
+def test_short_waits_between_reads_end_the_turns_too(session):
+    readers = set()
+
+    def read(number):
+        for _ in range(int(PATIENCE_S / 0.3)):
+            session.get(Row, 1)
+            readers.add(number)
+            if len(readers) == 2:
+                return True
+            threading.Event().wait(0.3)
+        return False
+
+    assert in_threads(session, read, 2) == [True, True]
+
+
+def test_calls_exclude_each_other_after_the_turns_have_ended(session):
+    all_added, commits = threading.Barrier(2, timeout=PATIENCE_S), []
+
+    @sqlalchemy.event.listens_for(session(), "before_commit")
+    def commit_slowly(_session):
+        commits.append(threading.current_thread())
+        threading.Event().wait(0.05)
+        commits.append(threading.current_thread())
+
+    def add(number):
+        session.add(Row(id=number))
+        all_added.wait()
+        session.commit()
+
+    in_threads(session, add, 2)
+    assert commits[::2] == commits[1::2]

@@ -24,6 +24,7 @@ from shard_coordinator._support.frameworks.flask.extensions import (
     holds_only_sessions,
     sessions_of,
 )
+from shard_coordinator._support.frameworks.flask.lent_globals import LentGlobals, own_connections
 from shard_coordinator._support.frameworks.flask.sessions import (
     can_have_sessions_on_loop,
     explain_session_timeout,
@@ -48,20 +49,18 @@ class OwnAppContext:
     abandoned one in any thread, and so tear down the context of another tenant.
     """
 
-    def __init__(self, *, shared: object = None, borrows_all: bool = False) -> None:
+    def __init__(self, *, shared: object = None, borrows: bool = True) -> None:
         """`shared` is a dict of sessions in `g` that is borrowed nevertheless."""
-        values = dict(getattr(sys.modules["flask"].g, "__dict__", {}))
+        values = dict(getattr(sys.modules["flask"].g, "__dict__", {})) if borrows else {}
         withheld = {
             name: value
-            for name, value in ({} if borrows_all else values).items()
+            for name, value in values.items()
             if has_transactions(value) or (holds_only_sessions(value) and value is not shared)
         }
         self._borrowed: Final = {name: values[name] for name in values if name not in withheld}
         self._sessions: Final = sessions_of(current_app())
         self._outer_session: Final = (
-            self._sessions.existing()
-            if self._sessions and shared is None and not borrows_all
-            else None
+            self._sessions.existing() if self._sessions and shared is None and borrows else None
         )
         self._context: Final = current_app().app_context()
         self._fallbacks: Final = {
@@ -79,6 +78,16 @@ class OwnAppContext:
         self._variables.run(self._context.push)
         for variable, value in self._variables.items():
             variable.set(value)
+
+    def call_with_lent_globals[T](self, function: Callable[[], T], lender: Any) -> T:
+        """Call the function with a `g` that is linked to `lender`, which no teardown may reach."""
+        own, lent = self._context.g, LentGlobals(lender)
+        self._context.g = lent
+        try:
+            return function()
+        finally:
+            vars(own).update(own_connections(lent, lender))
+            self._context.g = own
 
     def explain(self, error: BaseException) -> None:
         """Add the remedy to an error that another shard's session may have caused."""
@@ -102,10 +111,11 @@ class OwnAppContext:
 
 
 def call_for_caller[T](function: Callable[[], T]) -> T:
-    """Call a function with a `g` of its own. Its caller waits, and may commit for it."""
-    context = OwnAppContext(borrows_all=True)
+    """Call a function in a context of its own. Its caller waits, and may commit for it."""
+    lender = sys.modules["flask"].g._get_current_object()  # noqa: SLF001 - documented
+    context = OwnAppContext(borrows=False)
     try:
-        result = function()
+        result = context.call_with_lent_globals(function, lender)
     except BaseException as error:
         context.close(error)
         raise
