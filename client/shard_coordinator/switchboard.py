@@ -102,7 +102,8 @@ class Switchboard:
         If either raises `Misdirected`, the request is retried with the next owner until `timeout_s`
         passes, and then `TimedOut` is raised. Other errors propagate. In an open namespace, an
         unknown shard is created. If the kit refuses a step of `here` after an earlier one has
-        succeeded, the error is `OutcomeUnknown`.
+        succeeded, the error is `OutcomeUnknown`. A `Misdirected` that `here` itself raises
+        propagates if its shard still takes requests.
 
         `here` counts as running work. A long poll should return the shard, and wait afterwards.
         """

@@ -15,8 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from shard_coordinator import errors
 from shard_coordinator._support.waiters import Waiters, wait_for_any_change
 from shard_coordinator.network import proxies
-from shard_coordinator.ownership.requests import Request, call_handler
-from shard_coordinator.ownership.work import note_step
+from shard_coordinator.ownership.requests import Request, call_handler, takes_requests
+from shard_coordinator.ownership.work import is_refusal, note_step
 from shard_coordinator.routing.table import Owner, RoutingTable
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -137,7 +137,7 @@ class Attempts:
                 if here is not None:
                     return await call_handler(target, here)
             except errors.Misdirected as error:
-                self.reject(self._as_owner(target), error)
+                self.reject(self._rejecting_owner(target, error), error)
             arrived = self._routes.local_shard(self.key) if isinstance(target, Owner) else None
             target = arrived or await self._next()
 
@@ -164,12 +164,19 @@ class Attempts:
                         request.require_admitted()
                         return request.returning(here(target))
             except errors.Misdirected as error:
-                self.reject(self._as_owner(target), error)
+                self.reject(self._rejecting_owner(target, error), error)
             target = on_loop(self._next())
 
-    def _as_owner(self, target: Shard | Owner) -> Owner:
+    def _rejecting_owner(self, target: Shard | Owner, error: errors.Misdirected) -> Owner:
+        """Raises the program's own error if its local shard still takes requests.
+
+        That error is about something else, such as a second key. To call `here` again would repeat
+        what it has done until the timeout.
+        """
         if isinstance(target, Owner):
             return target
+        if not is_refusal(error) and takes_requests(target):
+            raise error
         return cast("LocalExecutor", self._routes.local).as_owner(target)
 
     def reject(self, owner: Owner, error: errors.Misdirected) -> None:

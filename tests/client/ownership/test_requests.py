@@ -172,7 +172,7 @@ async def test_a_checkout_is_not_repeated_if_the_deleted_cart_refuses_the_next_i
     assert (await service.send(way, handle), service.runs) == ("unknown", 1)
 
 
-@each_way
+@pytest.mark.parametrize("way", [way for way in WAYS if way != "call"])
 async def test_the_programs_own_rejection_is_repeated_even_after_a_step(service, way):
     async def handle(shard):
         await in_a_block(service, shard)
@@ -182,10 +182,29 @@ async def test_the_programs_own_rejection_is_repeated_even_after_a_step(service,
     assert (await service.send(way, handle), service.runs) == ("delivered", 2)
 
 
-async def test_a_local_call_that_is_always_rejected_backs_off_and_times_out(service):
+async def test_a_local_call_is_not_repeated_if_a_second_key_is_elsewhere(service):
     async def handle(_shard):
+        raise Misdirected("second key")
+
+    with pytest.raises(Misdirected, match="second key"):
+        await service.send("call", handle)
+    assert service.runs == 1
+
+
+async def test_a_local_call_that_rejects_its_ending_shard_is_repeated(service):
+    async def handle(shard):
+        if service.runs == 1:
+            shard.finish()
+            await service.cluster.until(lambda: not service.executor.owned("k"))
+            raise Misdirected("k")
+
+    assert (await service.send("call", handle), service.runs) == ("delivered", 2)
+
+
+async def test_a_local_call_that_is_always_rejected_backs_off_and_times_out(service):
+    async def handle(shard):
         assert service.runs < 100
-        raise Misdirected("k")
+        Stored(service._load, service._save).held(shard)  # not the executor's `state`
 
     with pytest.raises(TimedOut, match="rejected the request"):
         await service.send("call", handle)
