@@ -18,6 +18,8 @@ _log: Final = logging.getLogger("shard_coordinator.keeper")
 # A shard's own tasks may hold its state for as long as they run, so only a short use is work.
 _STATE_USE_S: Final = 2.0
 _STATE_USE_IN_MOVE_S: Final = 20.0  # that of an `@executor.task`, while its stop has the time
+# A use is a poller's once so many `in_use` blocks have ended inside it. Those blocks are its work.
+_POLLER_BLOCKS: Final = 4
 
 
 class Block(Use):
@@ -28,6 +30,7 @@ class Block(Use):
         self._what: Final = what
         self._is_cancelled = False
         self._around = around
+        self.inner_blocks_ended = 0
         self.is_held = False  # across a `yield`, or by a clean-up, a paused loop or a store
         self.scope = activity.scope and activity.own_scope()
         self._task = current_task()
@@ -62,7 +65,8 @@ class Block(Use):
         if not self.may_last:
             return math.inf
         activity, age_s = self._activity, self._activity.age_s(self)
-        spare_s = 0.0 if self.scope is None else activity.state_uses_end_at - activity.clock()
+        is_spared = self.scope is not None and not self._is_of_poller
+        spare_s = activity.state_uses_end_at - activity.clock() if is_spared else 0.0
         return max(_STATE_USE_S - age_s, min(_STATE_USE_IN_MOVE_S - age_s, spare_s))
 
     @property
@@ -81,6 +85,10 @@ class Block(Use):
         return self.is_held or (self.may_last and self.changes_in_s <= 0)
 
     @property
+    def _is_of_poller(self) -> bool:
+        return self.inner_blocks_ended >= _POLLER_BLOCKS
+
+    @property
     def _is_stop_near(self) -> bool:
         if self.scope is not None:
             return self.scope.is_ending
@@ -93,7 +101,7 @@ class Block(Use):
         activity.blocks.last_worker = self.worker
         if self._what != STATE_USE:
             activity.blocks.count(error, now)
-        elif error is not None and self.may_last and self._is_stop_near:
+        elif error is not None and self.may_last and self._is_stop_near and not self._is_of_poller:
             activity.stop_record.note_doubt("a `Stored.use` block was cut")
         activity.end(self, now)
         is_only_cancellation = task is not None and self._is_cancelled and not task.uncancel()

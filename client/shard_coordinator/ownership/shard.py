@@ -479,6 +479,8 @@ def _note_end(
         duration_s = activity.age_s(block)
         for work in around:
             work.note_block_end(duration_s, error)
+            if isinstance(outer := work.use, Block):
+                outer.inner_blocks_ended += 1
 
 
 def participants_of(shard: Shard) -> Participants | None:

@@ -193,6 +193,33 @@ async def test_a_poller_that_holds_its_stored_cursor_delays_no_move(event):
         assert interruptions(service.cluster) == 0
 
 
+@pytest.mark.parametrize(("blocks", "is_poller"), [(3, False), (4, True)])
+async def test_a_tasks_use_of_a_store_around_many_blocks_moves_at_once(blocks, is_poller):
+    store = Store()
+
+    def create(name):
+        executor, cursors = cluster.executor(name), Stored(store.load, store.save)
+
+        @executor.task
+        async def poll(shard):
+            async with cursors.open(shard), cursors.use(shard, "cursor"):
+                for _ in range(blocks):
+                    await nested_block(shard)
+                await forever()
+
+        return executor
+
+    async with LocalCluster(shard_count=1) as cluster, create("a") as first:
+        await cluster.until(first.running)
+        async with create("b") as second:
+            await asyncio.sleep(3)
+            began_at = cluster.now()
+            await cluster.move("0", "b")
+            await cluster.until(lambda: second.owned("0"))
+            is_quick = cluster.now() < began_at + 1
+            assert is_quick == second.owned("0").last_stop_was_clean == is_poller
+
+
 @pytest.mark.parametrize(("begins_s", "is_admitted"), [(2.3, True), (2.7, False), (4.8, False)])
 async def test_an_exit_admits_requests_for_half_of_its_wait(begins_s, is_admitted):
     async def late_request():
