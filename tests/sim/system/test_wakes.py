@@ -6,15 +6,24 @@ import pytest
 
 from coordinator.core.rules import wakes
 from shard_coordinator.executor.shards.idle_ends import IdleEnds, _Answer
+from tests.sim.system import lines
+from tests.sim.system.scripted import BASE_CONFIG
 from tests.sim.system.wakes import WakeScenario
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(600), pytest.mark.usefixtures("no_logging")]
 
-WITH_WAKES, WITHOUT_WAKES = range(0, 20, 2), range(1, 20, 2)
+WITH_WAKES, WITHOUT_WAKES = 0, 3
 
 
-def is_work_lost(seeds):
-    return any("is never done" in (WakeScenario(seed).run().violation or "") for seed in seeds)
+def run_with_late_releases(seed):
+    """Return the violation of a run in which owners learn late that their shards have ended."""
+    scenario = WakeScenario(seed, only=(), config=replace(BASE_CONFIG, shards=24))
+    scenario.script = [
+        lines.hang_polls(name, at_s=at_s, for_s=3.0)
+        for at_s in (6.0, 11.0)
+        for name in scenario.executors
+    ]
+    return scenario.run().violation
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -24,6 +33,11 @@ def test_all_accepted_work_is_done(seed):
     assert scenario.done > len(scenario.keys) / 2
 
 
+@pytest.mark.parametrize("seed", [WITH_WAKES, WITHOUT_WAKES])
+def test_late_releases_strand_no_work(seed):
+    assert run_with_late_releases(seed) is None
+
+
 def test_a_wake_that_is_not_stored_is_detected(monkeypatch):
     confirm = wakes.confirm_ends
 
@@ -31,12 +45,12 @@ def test_a_wake_that_is_not_stored_is_detected(monkeypatch):
         confirm(txn, executor, [replace(end, wake_ms=None) for end in ends])
 
     monkeypatch.setattr(wakes, "confirm_ends", confirm_without_wakes)
-    assert is_work_lost(WITH_WAKES)
+    assert "is never done" in run_with_late_releases(WITH_WAKES)
 
 
 def test_an_end_that_needs_no_confirmation_is_detected(monkeypatch):
     monkeypatch.setattr(wakes, "begin_end", lambda *_: None)
-    assert is_work_lost(WITHOUT_WAKES)
+    assert "is never done" in run_with_late_releases(WITHOUT_WAKES)
 
 
 def test_confirming_the_end_of_a_shard_that_was_used_again_is_detected(monkeypatch):
@@ -49,4 +63,4 @@ def test_confirming_the_end_of_a_shard_that_was_used_again_is_detected(monkeypat
             ends._answers.setdefault(shard, _Answer({}, 0))
 
     monkeypatch.setattr(IdleEnds, "note_release", always_confirm)
-    assert is_work_lost(WITHOUT_WAKES)
+    assert "is never done" in run_with_late_releases(WITHOUT_WAKES)

@@ -17,10 +17,12 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from typing import Any, Final
+from unittest.mock import patch
 
 from shard_coordinator import Executor, LeaseLost, Misdirected, Router, Shard, ShardCoordinatorError
+from shard_coordinator.executor.session import retirement
 from tests.sim.system import rules
-from tests.sim.system.config import BOOT_S, IDLE_TTLS_S, draw_config
+from tests.sim.system.config import BOOT_S, IDLE_TTLS_S, SimConfig, draw_config
 from tests.sim.system.lookups import DECLARED_KEY, LookupWorkload
 from tests.sim.system.loop import Process
 from tests.sim.system.programs import ExecutorProgram
@@ -31,6 +33,8 @@ LATER_S: Final = 8.0
 """The longest time from a request until its work is due."""
 STEP_S: Final = 0.2
 """How long one piece of work takes, and how often a shard looks for one."""
+RELEASE_WAIT_S: Final = 0.3
+"""A shard that was reported as idle takes requests again after this, within a short fault."""
 
 
 class EarlyLookups(LookupWorkload):
@@ -59,17 +63,27 @@ class WakingProgram(ExecutorProgram):
             executor.wake_in(self.scenario.next_work_in_s)
         return executor
 
+    async def _stop(self, process: Process, shard: Shard, rng: random.Random) -> None:
+        # A task that is left running would make the stop unclean, and the shard would never sleep.
+        if (task := self.scenario.tasks.pop(shard, None)) is not None:
+            task.cancel()
+            await asyncio.wait([task])
+        await super()._stop(process, shard, rng)
+
 
 class WakeScenario(Scenario):
     """The system scenario in an open namespace, with a ledger of the accepted work."""
 
-    def __init__(self, seed: int, only: Collection[int] | None = None) -> None:
+    def __init__(
+        self, seed: int, only: Collection[int] | None = None, config: SimConfig | None = None
+    ) -> None:
         self.has_wakes = seed % 2 == 0
         self.pending: dict[str, list[float]] = defaultdict(list)
         """By key, the times at which its work is due."""
         self.done = 0
+        self.tasks: dict[Shard, asyncio.Task[None]] = {}
         idle_ttl_s = IDLE_TTLS_S[seed % len(IDLE_TTLS_S)]
-        super().__init__(seed, only, replace(draw_config(seed), idle_ttl_s=idle_ttl_s))
+        super().__init__(seed, only, replace(config or draw_config(seed), idle_ttl_s=idle_ttl_s))
         omitted = ("retire", *STATE_LOSING_FAULTS)
         self.script = [event for event in self.script if event.kind not in omitted]
 
@@ -93,19 +107,21 @@ class WakeScenario(Scenario):
     async def _serve(self, shard: Shard, rng: random.Random) -> None:
         """Do the due work, and take requests so rarely that the shard often ends between two."""
         request_ratio = STEP_S / (2.5 * self.config.idle_ttl_s)
-        ratio = 1.0  # the caller that has started the shard may bring work
+        self.tasks[shard] = asyncio.current_task()
+        is_request = True  # the caller that has started the shard brings work
         while shard.key != DECLARED_KEY and _runs(shard):
-            is_request = rng.random() < ratio and not self.operator.has_reverted_actions
-            ratio = request_ratio
+            is_request |= rng.random() < request_ratio  # a refused one is repeated
+            is_request &= not self.operator.has_reverted_actions
             if is_request or self._is_due(shard):
                 with contextlib.suppress(Misdirected, LeaseLost), shard.in_use():
                     if is_request and shard.may_act():
                         self._accept(shard, rng)
+                        is_request = False
                     await self._do_due_work(shard)
             await asyncio.sleep(STEP_S)
 
     def _accept(self, shard: Shard, rng: random.Random) -> None:
-        delays_s = [rng.uniform(0.0, LATER_S)] if self.has_wakes else [0.0] * rng.randint(1, 8)
+        delays_s = [rng.uniform(0.0, LATER_S)] if self.has_wakes else [0.0] * rng.randint(1, 12)
         self.checker.log(f"{shard.key} accepts work that is due in {delays_s}")
         self.pending[shard.key] += [self.world.now + delay_s for delay_s in delays_s]
 
@@ -124,6 +140,10 @@ class WakeScenario(Scenario):
         if keys and not self.replicas.has_lost_state:  # as when nodes restart empty in a row
             return super()._unmet_condition() or f"the work of {keys} is never done"
         return super()._unmet_condition()
+
+    def run(self) -> Outcome:
+        with patch.object(retirement, "RELEASE_WAIT_S", RELEASE_WAIT_S):
+            return super().run()
 
 
 def _runs(shard: Shard) -> bool:
