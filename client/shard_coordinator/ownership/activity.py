@@ -264,6 +264,7 @@ class Activity:
         "thread_wait",
         "was_requested",
         "was_unlisted",
+        "work_limit_s",
     )
 
     def __init__(self, clock: Callable[[], float]) -> None:
@@ -299,6 +300,8 @@ class Activity:
         """The current run of the shard's task, if it has one."""
         self.state_uses_end_at = -math.inf
         """Until when a queued stop has time for the task's longer uses of stored state."""
+        self.work_limit_s: Callable[[], float] = lambda: math.inf
+        """How long a drain would wait for the running work."""
         self.is_kept: Callable[[], bool] = lambda: False
         """Whether a list of keys keeps the shard, however long it is idle."""
         self.on_begin: Callable[[], object] = lambda: None

@@ -48,7 +48,7 @@ class BackgroundScope(Scope[Member]):
         for member in self._members.values():
             member.is_background = next(member.ancestors(), None) is None
 
-    async def wait_for_work(self) -> None:
+    async def wait_for_work(self, limit_s: float = _WORK_WAIT_S) -> None:
         """Let the running work end before a restart saves its changes.
 
         The shard's task is stopped only afterwards, so its further blocks do not count.
@@ -62,7 +62,7 @@ class BackgroundScope(Scope[Member]):
             return not (any(map(is_awaited, activity.work())) and self._shard.may_act())
 
         with contextlib.suppress(TimeoutError):
-            async with asyncio.timeout(_WORK_WAIT_S):
+            async with asyncio.timeout(min(limit_s, _WORK_WAIT_S)):
                 while not is_over():  # a task's `Stored.use` stops being work without an event
                     uses = activity.work()
                     await activity.wait_for_change(uses, activity.work_changes_in_s())

@@ -575,6 +575,10 @@ class WorkWaits:
         del self._waits[shard]
         shard.activity.state_uses_end_at = -math.inf
 
+    def work_limit_s(self) -> float:
+        """Return how long a drain waits for running work."""
+        return self.limits.finish_s
+
     def count_interruption(self) -> None:
         """Add to `interrupted`."""
         self.interrupted += 1

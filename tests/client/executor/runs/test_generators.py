@@ -315,3 +315,36 @@ async def test_the_failure_of_a_bare_task_does_not_restart_a_shard_that_serves(c
         await cluster.advance(60)
         assert work.calls == 1
         assert "shard_task_failed shard=0" in caplog.text
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize(("finish_timeout_s", "wait_s"), [(None, 5), (12, 12), (300, 30)])
+async def test_a_request_that_needs_a_failed_child_delays_the_restart_only_for_its_limit(
+    finish_timeout_s, wait_s
+):
+    has_request, is_refused = asyncio.Event(), asyncio.Event()
+
+    async def answer():
+        await has_request.wait()
+        has_request.clear()
+        raise OSError
+
+    async def generate(_shard):
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                worker = tasks.create_task(answer())
+                yield
+                worker.cancel()
+        finally:
+            is_refused.set()
+
+    async with LocalCluster(shard_count=1) as cluster:
+        executor = cluster.executor("a", finish_timeout_s=finish_timeout_s)
+        executor.shard(generate)
+        async with executor:
+            await cluster.until(executor.running)
+            began_at = cluster.now()
+            with executor.owned("0").in_use():
+                has_request.set()
+                await is_refused.wait()
+            assert cluster.now() - began_at == pytest.approx(wait_s, abs=0.5)
