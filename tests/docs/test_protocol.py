@@ -29,6 +29,7 @@ from coordinator.core.model.reports import (
 )
 from shard_coordinator import shard_for
 from shard_coordinator.wire.protocol import RoutingAnswer
+from shard_coordinator.wire.requests import RequestsReport
 from tests.api.responses import OPENAPI_DOCUMENT
 from tests.docs.pages import ROOT
 
@@ -123,7 +124,9 @@ def test_json_examples_match_their_schemas():
         AcksRequest,
         AcksRequest,
         HeartbeatRequest,
+        AcksRequest,
         TrafficReport,
+        dict[str, RequestsReport],
         HealthReport,
     )
     for example, schema in zip(examples, schemas, strict=True):
