@@ -79,6 +79,14 @@ async def test_checks_that_keep_hanging_do_not_hold_up_a_burst(site, hanging, la
     assert len(reads) - len(keys) == (3 if hanging > 1 else len(keys))
 
 
+@pytest.mark.parametrize(("cron", "runs"), [("0 9 15 1 *", 1), ("0 9 15 * *", 0)])
+async def test_a_single_date_runs_although_no_date_follows_it(site, cron, runs):
+    setting = Setting(cron)
+    await start(site, cron=setting.read)
+    setting.value = None
+    assert await runs_within(site, 2 * HOUR) == runs
+
+
 async def test_a_frequent_job_is_checked_every_five_minutes(site):
     setting = Setting(60)
     await start(site, every=setting.read)
