@@ -38,6 +38,7 @@ _EXPIRY_GAP_S: Final = 0.01  # each search for expired calls reads all of them
 _OPEN_CALLS_MAX: Final = 2_000
 _OPEN_BYTES_MAX: Final = 64 << 20
 _KEY_CHARS_MAX: Final = 1_024  # more than the nodes allow
+_UNASSIGNED: Final = "the key has no known owner; check that an executor of its namespace runs"
 _NO_PORT: Final = RoutedExecutor()
 _NO_OWNER: Final = Owner(key="", executor="", epoch=0)
 
@@ -297,6 +298,8 @@ class Asker:
                 return
             if isinstance(error, errors.OutcomeUnknown):  # of the lookup, and not of the call
                 call.answer(errors.Unassigned(f"shard {call.key!r} has no known owner: {error}"))
+            elif isinstance(error, errors.Unassigned):  # no time is left for another lookup
+                call.give_up(_UNASSIGNED)
             else:
                 call.answer(error)
 
@@ -332,9 +335,15 @@ class Asker:
                 next_at = min(next_at, group.deadline)
                 continue
             for call in group.calls if group.open_count else ():
-                call.give_up(f"no answer within {group.timeout_s:g} s")
+                call.give_up(self._cause_of_expiry(call))
         self._alarm_at = max(next_at, now + _EXPIRY_GAP_S)
         self._alarm.set(self._alarm_at - now)
+
+    def _cause_of_expiry(self, call: _Call) -> str:
+        cause = f"no answer within {call.group.timeout_s:g} s"
+        if self._routes.router.is_stale or self._table.owner(call.key) is not None:
+            return cause
+        return f"{cause}; {_UNASSIGNED}"
 
     async def _tick(self) -> None:
         while True:

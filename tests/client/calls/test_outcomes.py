@@ -176,6 +176,26 @@ async def test_a_cancelled_call_goes_on_only_if_it_has_begun(fleet):
     assert fleet.begun == fleet.ended == {2: 1}
 
 
+@pytest.mark.parametrize("timeout_s", [0.5, 2, 3, 30])
+async def test_without_executors_each_call_times_out_and_says_why(fleet, timeout_s):
+    """A lookup gives up just before the deadline or runs into it, depending on a random pause."""
+    requests = dict.fromkeys(range(20), Work())
+    results = await fleet.router.ask_many(requests, work, timeout_s=timeout_s)
+    errors = [*results.errors.values(), await fleet.start("x", Work(), timeout_s=timeout_s)]
+    assert [type(error) for error in errors] == [TimedOut] * 21
+    assert all("check that an executor" in str(error) for error in errors)
+
+
+async def test_a_timeout_in_an_outage_does_not_blame_the_executors(fleet, monkeypatch):
+    await fleet.add("a")
+    fleet.cluster.down()
+    await fleet.cluster.until(lambda: fleet.router.is_stale)
+    monkeypatch.setattr(fleet.router, "lookup", lambda *_, **__: asyncio.sleep(60))  # no response
+    error = await fleet.start("x", Work(), timeout_s=2)
+    assert type(error) is TimedOut
+    assert "check that an executor" not in str(error)
+
+
 async def test_a_call_that_no_owner_takes_has_not_begun(fleet):
     async def start_slowly(_shard):
         await asyncio.sleep(10)
@@ -186,6 +206,7 @@ async def test_a_call_that_no_owner_takes_has_not_begun(fleet):
     await fleet.cluster.advance(20)
     assert (type(error), fleet.begun) == (TimedOut, {})
     assert "'a'" in str(error)
+    assert "check that an executor" not in str(error)
 
 
 @pytest.mark.parametrize(
