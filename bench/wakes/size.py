@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from itertools import batched
 from pathlib import Path
-from typing import Final
+from typing import Final, cast
 
 import msgspec
 
@@ -22,6 +22,7 @@ from coordinator.store.digests import compute_digest
 from coordinator.store.store import StateMachine
 from shard_coordinator import Shard
 from shard_coordinator.testing import LocalCluster
+from shard_coordinator.testing.node import InProcessNode
 from tests.rig.results import Measurement
 
 DAY_MS: Final = 86_400_000
@@ -45,7 +46,8 @@ async def _measure(keys: int, *, has_job: bool) -> list[Measurement]:
         pass
 
     async with LocalCluster() as cluster:
-        state = cluster._node.state  # no route writes a sleeping key's job records
+        # No route writes the job records of a sleeping key.
+        state = cast(InProcessNode, cluster._node).state
         executor = cluster.executor("a", on_start=nothing, on_stop=nothing)
         executor.job(every=3600, name=JOB, wakes=True)(nothing)
         async with executor:

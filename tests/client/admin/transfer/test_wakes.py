@@ -2,6 +2,7 @@
 
 import pytest
 
+from coordinator.core.queries.conditions.wakes import wake_late_s
 from shard_coordinator import Conflict
 from shard_coordinator.admin.transfer.records import ShardRecord
 from shard_coordinator.admin.transfer.shard_file import parse_shards, to_csv, to_json_lines
@@ -46,3 +47,13 @@ async def test_a_standby_ends_with_the_wakes_of_the_latest_backup(tmp_path):
         assert contents(standby) == contents(primary)
         changes = {one.change: one.items for one in summary.differences}
         assert changes["add wakes"] == ["now_asleep"]
+
+
+async def test_a_wake_is_late_only_outside_a_standby(tmp_path):
+    async with LocalCluster() as primary, LocalCluster() as standby:
+        await add(primary, due=SOON_MS)
+        await primary.operator().save_backup(tmp_path / "backup")
+        await standby.operator().restore_backup(tmp_path / "backup", replace=True)
+        assert contents(standby) == contents(primary)
+        namespaces = [one._node.state.namespaces["test"] for one in (primary, standby)]
+        assert [wake_late_s(one, SOON_MS + 90_000) for one in namespaces] == [90, 0]
