@@ -28,7 +28,7 @@ _EXIT_CODES: Final[tuple[tuple[type[Exception], int], ...]] = (
 _HINTS_BY_REASON: Final = {
     "namespace_not_found": "see `shardctl namespace list`",
     "executor_not_found": "see `shardctl executor list`",
-    "shard_not_found": "see `shardctl shard list`",
+    "shard_not_found": "see `shardctl shard list` and `shardctl shard wakes`",
     "job_not_found": "see `shardctl job list`",
     "shard_unassigned": "see `shardctl status`",
     "route_not_found": "if the nodes are older than this shardctl, upgrade them first",

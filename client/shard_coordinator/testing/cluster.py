@@ -190,11 +190,14 @@ class LocalCluster:
         await self.begin()
         name, node = self._name(namespace), cast("InProcessNode", self._node)
         wakes, idle_s = node.state.namespaces[name].wakes, idle_timeout_s(self._executors())
-
-        def a_key_is_asleep() -> bool:
-            return bool(wakes.asleep)
-
-        await self.until(a_key_is_asleep, within_s=idle_s + UNTIL_S)
+        within_s = idle_s + UNTIL_S
+        try:
+            await self.until(lambda: wakes.asleep, within_s=within_s)
+        except AssertionError:
+            raise AssertionError(
+                f"no key of {name!r} fell asleep within {within_s:g} s: a shard must end as idle,"
+                " and have a time from `wake_in` or owe a run of a job with `wakes=True`"
+            ) from None
         at_ms = wakes.next_ms or 0
         await self.run_jobs(max(0, at_ms - self._clock.wall_ms()) / 1000)
         await self.until(lambda: not wakes.due(at_ms, 1))

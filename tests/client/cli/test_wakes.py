@@ -57,3 +57,4 @@ async def test_a_command_that_needs_a_shard_says_until_when_the_key_sleeps(shard
     result = await shardctl(line)
     assert result.status == 3
     assert f"'b' is asleep until {SOON}" in result.err
+    assert "`shardctl shard wakes`" in result.err

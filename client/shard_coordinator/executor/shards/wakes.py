@@ -74,6 +74,7 @@ class Wakes:
         self._response: Final = response
         self._error_log: Final = LogThrottle(_LOG_S)
         self._refusal_log: Final = LogThrottle(_LOG_S)
+        self._distant_log: Final = LogThrottle(_LOG_S)
 
     @property
     def are_accepted(self) -> bool:
@@ -98,13 +99,17 @@ class Wakes:
     def ask(self, shard: Shard, source: WakeSource) -> float:
         """Return the seconds until the shard is needed. They are 0 in any doubt, or infinite."""
         try:
-            return _seconds(source.in_s(shard))
+            in_s = _seconds(source.in_s(shard))
         except WakeAnswer as answer:
             return _seconds(answer.in_s)
         except Exception, SystemExit, asyncio.CancelledError:  # noqa: BLE001 - user code
             if self._error_log.allows(self._clock()):
                 _log.exception("wake_in_failed shard=%r hint=%s", shard.key, "the shard stays")
             return 0.0
+        if in_s == _SLEEP_MAX_S and self._distant_log.allows(self._clock()):
+            hint = "over 28 years; wake_in returns seconds from now or None, not a Unix time"
+            _log.warning("wake_in_distant shard=%r hint=%s", shard.key, hint)
+        return in_s
 
 
 def _seconds(value: object) -> float:
@@ -115,5 +120,5 @@ def _seconds(value: object) -> float:
     if value is None or value == math.inf:
         return math.inf
     if isinstance(value, bool) or not isinstance(value, int | float) or math.isnan(value):
-        raise TypeError(f"wake_in must return seconds, a timedelta or None, got {value!r}")
+        raise TypeError(f"wake_in must return seconds from now, a timedelta or None, got {value!r}")
     return min(max(0.0, value), _SLEEP_MAX_S)

@@ -224,6 +224,14 @@ async def test_a_distant_time_is_accepted(answer, wakes):
         assert service.namespace.wakes.asleep_count == wakes
 
 
+@pytest.mark.parametrize(("answer", "warnings"), [(1.8e9, 1), (3650 * 86_400, 0), (math.inf, 0)])
+async def test_a_unix_time_in_place_of_seconds_is_logged(answer, warnings, caplog):
+    async with outbox_service(wakes=True) as service:
+        service.next_message = lambda *_: answer
+        await fall_asleep(service, "k", "l")
+    assert caplog.text.count("wake_in_distant") == warnings
+
+
 @pytest.mark.parametrize("why", ["a node is too old", "too many keys are asleep"])
 async def test_a_shard_stays_awake_if_its_wake_cannot_be_stored(why, monkeypatch, caplog):
     async with outbox_service(wakes=True) as service:
@@ -260,7 +268,7 @@ async def test_a_test_can_skip_to_each_wake():
             assert sent == [("soon", 0)]
             await cluster.run_jobs(365 * 86_400)
             assert sent == [("soon", 0), ("later", 0), ("last", 0)]
-            with pytest.raises(AssertionError, match="a_key_is_asleep"):
+            with pytest.raises(AssertionError, match="no key of 'test' fell asleep"):
                 await cluster.advance_to_wake()
 
 
