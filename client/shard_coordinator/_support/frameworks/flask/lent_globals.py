@@ -92,7 +92,8 @@ def own_connections(lent: LentGlobals, lender: Any) -> dict[str, object]:
 
 def _is_for_any_thread(connection: Any) -> bool:
     """Only an attempt shows whether SQLite's `check_same_thread` is set."""
-    if not isinstance(connection, getattr(sys.modules.get("sqlite3"), "Connection", ())):
+    is_sqlite = isinstance(connection, getattr(sys.modules.get("sqlite3"), "Connection", ()))
+    if not is_sqlite:
         return True
     has_worked = threading.Event()
 

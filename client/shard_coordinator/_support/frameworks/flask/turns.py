@@ -123,7 +123,7 @@ def lend_session(sessions: Sessions, call_in_context: Caller) -> Iterator[Caller
     """Yield what calls a function with the current session, inside `call_in_context`."""
     session = sessions.current()
     loan = _Loan(session)
-    own_class: type = type(session)
+    own_class: Any = type(session)
 
     def call[T](function: Callable[[], T]) -> T:
         is_shared = sessions.existing() is session  # not if each thread has its own
@@ -143,7 +143,7 @@ def lend_session(sessions: Sessions, call_in_context: Caller) -> Iterator[Caller
 
         return call_in_context(call_in_turn)
 
-    if issubclass(own_class, _TakesTurns):
+    if _TakesTurns in own_class.__mro__:
         yield call
         return
     session.__class__ = _with_turns(own_class)
