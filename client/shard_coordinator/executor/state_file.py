@@ -12,6 +12,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final, Protocol, override
 
+from msgspec import UNSET
+
 from shard_coordinator.executor.components import Components
 from shard_coordinator.executor.file_verdict import Answer, FileVerdict, Stage
 from shard_coordinator.executor.session.profile import ExecutorProfile
@@ -100,6 +102,8 @@ class StateFile(FileVerdict, Participant):
         # While it looks for a mark, that peer's exit must not let it pass.
         if self._stage is Stage.SETTLED or self._has_peer_mark.is_set():
             return
+        if heartbeat.key_list is not UNSET and not heartbeat.key_list.digest:
+            return  # its list of keys, which it is still reading, decides who its peers are
         if response.file_mark:
             self._peer_mark = response.file_mark
             self._has_peer_mark.set()

@@ -50,6 +50,7 @@ def heartbeat_response(
     state, soft = result.state, result.soft
     name, policy = heartbeat.executor, state.info.policy
     has_file = FILE_MARK_LABEL in heartbeat.body.labels
+    digest = heartbeat.body.key_list.digest if heartbeat.body.key_list else ""
     response = replace(
         _FEATURES,
         lease_ttl_s=policy.lease_ttl_s,
@@ -67,7 +68,7 @@ def heartbeat_response(
         idle_shard_ttl_s=policy.idle_shard_ttl_s or UNSET,
         report_interval_s=soft.reports.interval_s(state, name),
         release_timeout_s=policy.handoff.release_timeout_s,
-        file_mark=(has_file and deciding_file_mark(state, name)) or UNSET,
+        file_mark=(has_file and deciding_file_mark(state, name, soft.key_lists, digest)) or UNSET,
         ticket_digests=_ticket_digests(state.info.call_keys, heartbeat.profile.call_address),
         regressions=count_regressions(state, soft, name) or UNSET,
     )

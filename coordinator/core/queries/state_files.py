@@ -3,16 +3,18 @@
 from typing import Final
 
 from coordinator.core.model.types import Executor, ExecutorStatus
+from coordinator.core.ownership.trackers.key_lists import KeyLists
 from coordinator.core.state.namespace import NamespaceState
 
 FILE_MARK_LABEL: Final = "shard-coordinator.file-mark"
 
 
-def deciding_file_mark(namespace: NamespaceState, name: str) -> str:
+def deciding_file_mark(namespace: NamespaceState, name: str, lists: KeyLists, digest: str) -> str:
     """Return the mark of the oldest peer that has shards, or else of the oldest active executor.
 
     The result is "" if that is the executor itself. Its own shards do not count, because they are
-    assigned before it has decided.
+    assigned before it has decided. `digest` is that of its list of keys, if it has one. A peer with
+    another list does not count: each site may run its own keys, from a file of its own.
     """
     own = namespace.executors[name]
     own_mark, own_group = _mark_and_group(namespace, own)
@@ -21,7 +23,8 @@ def deciding_file_mark(namespace: NamespaceState, name: str) -> str:
         mark, group = _mark_and_group(namespace, other)
         has_shards = other is not own and bool(namespace.owned(other.id))
         is_active = other.profile.status is not ExecutorStatus.LEAVING
-        if mark and group == own_group and (has_shards or is_active):
+        is_peer = group == own_group and not lists.has_another(other.id, digest)
+        if mark and is_peer and (has_shards or is_active):
             ranks.append((not has_shards, other.joined_at_ms, position, mark))
     mark = min(ranks)[-1] if ranks else own_mark
     return "" if mark == own_mark else mark

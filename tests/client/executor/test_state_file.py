@@ -22,7 +22,7 @@ class Fleet:
 
     async def start(self, name, file="state.db", **options):
         store = SqlStore(self.folder / file, type=list[str])
-        options |= {"namespace": "test", "name": name, "keys": KEYS, "state": store}
+        options = {"namespace": "test", "name": name, "keys": KEYS, "state": store} | options
         return await self.stack.enter_async_context(Executor(self.cluster.endpoints, **options))
 
     async def values(self, executor, within_s=10):
@@ -58,6 +58,19 @@ async def test_an_executor_with_its_own_file_takes_no_shards_and_says_why(fleet,
     assert "its SQLite file is not the database" in str(other.health())
     assert not other.running()
     assert caplog.text.count("store_not_shared") == 1
+
+
+async def test_executors_with_separate_lists_may_have_separate_files(fleet, caplog):
+    await fleet.start_with_values("a")
+    other = await fleet.start("b", "other.db", keys=["site-b"])
+    await fleet.cluster.until(lambda: other.owned("site-b"), within_s=10)
+    assert "store_not_shared" not in caplog.text
+
+
+async def test_they_also_run_if_they_start_together(fleet):
+    starts = [fleet.start(name, f"{name}.db", keys=[name]) for name in "ab"]
+    executors = [await start for start in starts]
+    await fleet.cluster.until(lambda: all(one.running() for one in executors), within_s=10)
 
 
 async def test_a_refusal_outlasts_a_restart_but_not_the_end_of_the_others(fleet, caplog):

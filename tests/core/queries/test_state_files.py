@@ -1,6 +1,7 @@
 """Which peer's mark an executor must find in its SQLite file."""
 
 from coordinator.core.model.types import ExecutorStatus
+from coordinator.core.ownership.trackers.key_lists import KeyLists
 from coordinator.core.queries.state_files import FILE_MARK_LABEL, deciding_file_mark
 from shard_coordinator.wire import protocol
 from tests.core import command_builders as cmd
@@ -12,7 +13,7 @@ def join(state, name, *labels, **profile):
 
 
 def marks(state, names):
-    return [deciding_file_mark(namespace_of(state), name) for name in names]
+    return [deciding_file_mark(namespace_of(state), name, KeyLists(), "") for name in names]
 
 
 def test_an_owner_decides_and_otherwise_the_oldest():

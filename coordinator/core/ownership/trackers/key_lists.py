@@ -89,6 +89,10 @@ class KeyLists:
         lacked, had = self._unlisted[digest], self._had[executor]
         return {key for key in namespace.owned(executor) if key not in lacked or key in had}
 
+    def has_another(self, executor: str, digest: str) -> bool:
+        """Whether the executor is known to have another list than the one with this digest."""
+        return bool(digest) and self._digests.get(executor, digest) != digest
+
     def forget(self, executor: str) -> None:
         """Drop an executor's list."""
         if executor in self.unread:
