@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.contexts import current_run
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.ownership.progress import BlockRecord, ThreadWait
 from shard_coordinator.ownership.stop_record import StopRecord
 from shard_coordinator.ownership.work import STATE_USE, Work, running_job

@@ -15,18 +15,16 @@ import asyncio
 import contextvars
 import logging
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final
+from typing import Final, Protocol
 
 from shard_coordinator._support.contexts import RunContext, current_run
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import Caller, Rank, admits
+from shard_coordinator.ownership.request_counts import RequestCounts
 from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal, running_work
-
-if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
-    from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.router")
 
@@ -40,7 +38,33 @@ _IN_CALLERS_CODE: Final = (SWITCHBOARD, BATCH, IN_USE)
 _orphans: Final[set[asyncio.Task[object]]] = set()  # an event loop refers to its tasks weakly
 
 
-def takes_requests(shard: Shard) -> bool:
+class _State(Protocol):
+    @property
+    def key(self) -> str: ...
+
+    @property
+    def requests(self) -> RequestCounts | None: ...
+
+
+class OwnedShard(Protocol):
+    """What a request needs of a `Shard`, whose `in_use` imports this module."""
+
+    @property
+    def key(self) -> str:
+        """The shard's key."""
+
+    @property
+    def activity(self) -> Activity:
+        """Its running work."""
+
+    @property
+    def _state(self) -> _State: ...
+
+    def may_act(self) -> bool:
+        """Whether it is owned."""
+
+
+def takes_requests(shard: OwnedShard) -> bool:
     """Whether a request may begin, because the shard is owned, and neither paused nor stopping."""
     return shard.may_act() and not shard.activity.is_closed
 
@@ -60,7 +84,7 @@ class Request(Work):
 
     def __init__(
         self,
-        shard: Shard,
+        shard: OwnedShard,
         use: Use | None = None,
         around: tuple[Work, ...] | None = None,
         method: str = SWITCHBOARD,
@@ -78,7 +102,7 @@ class Request(Work):
 
     @staticmethod
     def whole(
-        shard: Shard,
+        shard: OwnedShard,
         method: str,
         what: str = "a request",
         around: tuple[Work, ...] | None = None,
@@ -96,7 +120,7 @@ class Request(Work):
         return Request(shard, use, around, method)
 
     @classmethod
-    def of_block(cls, shard: Shard, block: Block, around: tuple[Work, ...]) -> Request:
+    def of_block(cls, shard: OwnedShard, block: Block, around: tuple[Work, ...]) -> Request:
         """Prepare the request of an outermost block.
 
         It is not counted in a task that outlives the call or the web request that started it,
@@ -169,7 +193,7 @@ class _WholeHandler(_Handler):
         return True
 
 
-async def call_handler[T](shard: Shard, handle: Callable[[Shard], Awaitable[T]]) -> T:
+async def call_handler[S: OwnedShard, T](shard: S, handle: Callable[[S], Awaitable[T]]) -> T:
     """Await a handler as a request, for a sender in this process.
 
     If the sender belongs to another shard's task or generator, that shard's stop would cancel the
@@ -184,8 +208,8 @@ async def call_handler[T](shard: Shard, handle: Callable[[Shard], Awaitable[T]])
         return request.returning(await handle(shard))
 
 
-async def _call_apart_from[T](
-    sender: RunContext, shard: Shard, handle: Callable[[Shard], Awaitable[T]]
+async def _call_apart_from[S: OwnedShard, T](
+    sender: RunContext, shard: S, handle: Callable[[S], Awaitable[T]]
 ) -> T:
     if isinstance(sender, ShardTaskScope):
         sender.note_other_shard()
@@ -208,8 +232,8 @@ async def _call_apart_from[T](
     return outcome[0]
 
 
-async def _outcome_of[T](
-    shard: Shard, handle: Callable[[Shard], Awaitable[T]]
+async def _outcome_of[S: OwnedShard, T](
+    shard: S, handle: Callable[[S], Awaitable[T]]
 ) -> tuple[T] | BaseException:
     """Return the error too, because a `SystemExit` that left its task would end the event loop."""
     try:

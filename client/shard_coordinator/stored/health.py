@@ -14,7 +14,7 @@ import math
 from collections.abc import Awaitable, Callable
 from typing import Final, NamedTuple
 
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.stored.backends import start_task
 
 _PROBE_S: Final = 3.0  # without a successful write for so long, a watched store is probed

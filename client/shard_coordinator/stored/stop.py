@@ -4,7 +4,7 @@ import asyncio
 from typing import Final
 
 from shard_coordinator._support.tasks import is_cancelling
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.errors import OutcomeUnknown
 from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored.backends import Limits, UnsavableError

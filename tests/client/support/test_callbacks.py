@@ -12,7 +12,8 @@ import threading
 import pytest
 
 from shard_coordinator._support.user_code import callbacks
-from shard_coordinator._support.user_code.callbacks import catch_callback, error_text, run_callback
+from shard_coordinator._support.user_code.callbacks import catch_callback, run_callback
+from shard_coordinator._support.user_code.error_text import error_text
 from tests.waiting import until
 
 

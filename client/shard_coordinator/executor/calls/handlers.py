@@ -18,7 +18,7 @@ from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.frameworks.calls import call_job
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.tasks import cancel_tasks, is_cancelling
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 from shard_coordinator.executor.calls.incoming import Incoming, Phase

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Final
 
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.definitions import Job, PerShard
 from shard_coordinator.executor.jobs.lookups import call_in_place_of

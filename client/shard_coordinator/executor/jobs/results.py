@@ -5,7 +5,7 @@ import random
 from collections import defaultdict
 from typing import Final
 
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.executor.jobs.attempts import Attempt
 from shard_coordinator.executor.jobs.failure_reports import FailureReports

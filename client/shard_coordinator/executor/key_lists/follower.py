@@ -11,7 +11,7 @@ from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.tasks import is_cancelling
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.executor.key_lists.creation import (
     PASSING_ERRORS,
     create_shards,

@@ -13,7 +13,8 @@ from shard_coordinator._support.frameworks.calls import call_task
 from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.hints import log_hint
 from shard_coordinator._support.signatures import signature_of
-from shard_coordinator._support.user_code.callbacks import CallbackThread, error_text, is_async
+from shard_coordinator._support.user_code.callbacks import CallbackThread, is_async
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Ending

@@ -20,7 +20,8 @@ from typing import Any, Final
 from shard_coordinator._support.contexts import on_pool_call
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.tasks import is_cancelling
-from shard_coordinator._support.user_code.callbacks import error_text, is_async, run_callback
+from shard_coordinator._support.user_code.callbacks import is_async, run_callback
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.user_code.run_context import install_pool_hook
 from shard_coordinator.wire.protocol import HealthReport

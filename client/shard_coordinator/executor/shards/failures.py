@@ -18,7 +18,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.user_code.callbacks import error_text
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.ownership.activity import Activity

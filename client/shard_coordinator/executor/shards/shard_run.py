@@ -15,7 +15,8 @@ from typing import Any, Final, Protocol
 
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.contexts import executor_context
-from shard_coordinator._support.user_code.callbacks import catch_callback, error_text, run_callback
+from shard_coordinator._support.user_code.callbacks import catch_callback, run_callback
+from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.executor.deadlines import NEVER
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.runs.run import Run
