@@ -281,7 +281,10 @@ class Attempts:
                 return await routes.router.lookup(self.key, timeout_s=timeout_s)
             except errors.ShardCoordinatorError as error:
                 now = routes.clock()
-                give_up_at = min(give_up_at, now - routes.outage_s() + SHORT_OUTAGE_S)
+                # A new namespace waits before it assigns shards. That is no outage, and without a
+                # table there are no known keys whose calls could wait behind this one.
+                if not (isinstance(error, errors.Recovering) and routes.table.cursor is None):
+                    give_up_at = min(give_up_at, now - routes.outage_s() + SHORT_OUTAGE_S)
                 wait_s = max(error.retry_after_s or 0.0, RETRY_MAX_S)
                 if not _is_outage(error) or now + wait_s >= give_up_at:
                     raise

@@ -139,6 +139,23 @@ async def test_calls_for_new_keys_fail_at_once_in_a_long_outage(cluster, router,
     assert waits_s[20] < 0.1  # a few get the retries of the connection's budget
 
 
+async def test_calls_wait_until_a_new_namespace_assigns_shards(cluster):
+    async def send(owner):
+        return owner.executor
+
+    async def open_state(_shard):
+        yield
+
+    await cluster.operator().create_namespace("new")
+    executor = cluster.executor("first", namespace="new", state=open_state)
+    async with executor, cluster.router(namespace="new") as router:
+        began_at = cluster.now()
+        assert set(await asyncio.gather(*(router.call(key, send) for key in range(40)))) == {
+            "first"
+        }
+        assert cluster.now() - began_at > SHORT_OUTAGE_S
+
+
 async def test_a_call_does_not_wait_long_for_lookups_that_a_proxy_refuses(cluster, send):
     async with cluster.router(transport=FailingLookups(cluster, 404)) as router:
         began_at = cluster.now()
