@@ -336,11 +336,15 @@ def format_list(
 
 
 def _fitted(columns: list[list[str]], width: int) -> list[list[str]]:
-    """Fit a table that ends in errors into the terminal. Each column starts with its title."""
-    *others, errors = columns
-    if errors[0] != "LAST-ERROR" or _width_of(columns) <= width:
+    """Fit a table with errors into the terminal. Each column starts with its title."""
+    errors = next((cells for cells in columns if cells[0] == "LAST-ERROR"), None)
+    if errors is None or _width_of(columns) <= width:
         return columns
-    others = [cells for cells in others if cells[0] != "EPOCH" and set(cells[1:]) != {_EMPTY}]
+    others = [
+        cells
+        for cells in columns
+        if cells[0] not in ("EPOCH", "LAST-ERROR") and set(cells[1:]) != {_EMPTY}
+    ]
     room = width - _width_of(others) - len(_GAP)
     if room < _ERROR_CHARS_MIN:
         return others

@@ -220,6 +220,14 @@ async def test_failing_shards_with_long_keys_fit_into_100_columns():
     assert max(map(cell_len, narrow.splitlines())) <= 80
 
 
+async def test_the_errors_of_parked_shards_fit_too():
+    rows = [row | {"parked_by": "coordinator"} for row in failing_rows()]
+    body = json.dumps({"shards": rows}).encode()
+    lines = format_list(body, SHARDS, "table", has_header=True, width=120).splitlines()
+    assert max(map(cell_len, lines)) == 120
+    assert lines[0].split()[-2:] == ["PARKED-BY", "LAST-ERROR"]
+
+
 @pytest.mark.heavy
 async def test_the_age_of_a_shards_oldest_job_is_shown(shardctl, cluster, operator, namespace):
     executor = Executor(cluster.endpoints, namespace=namespace, name="e1")
