@@ -56,7 +56,10 @@ class Caller:
         """Whether the work waits for this code. It is taken to wait for its threads."""
         if self._task is None or self._task is work.task or work in self._blocked:
             return True
-        graphs = [asyncio.capture_call_graph(self._task, limit=0)]
+        try:
+            graphs = [asyncio.capture_call_graph(self._task, limit=0)]
+        except RecursionError:  # as in a long queue of tasks that each await the one before
+            return False
         while graphs:
             if (graph := graphs.pop()) is not None:
                 if graph.future is work.task:

@@ -1,6 +1,7 @@
 """Calls through drains, exits, kills and outages, also calls from one key to another."""
 
 import asyncio
+import sys
 from collections import Counter
 from dataclasses import replace
 
@@ -201,6 +202,40 @@ async def test_an_exit_loses_no_transfer_between_the_local_keys_of_a_switchboard
 
 
 @pytest.mark.heavy
+async def test_a_switchboard_reads_no_call_graph_for_a_key_of_another_executor(fleet, monkeypatch):
+    """Its size grows exponentially with tasks that each await several earlier ones."""
+    local, _ = await fleet.add("a"), await fleet.add("b")
+    await fleet.cluster.place({"x": "a", "y": "b"})
+    switchboard = Switchboard(local, fleet.router)
+    monkeypatch.delattr(asyncio, "capture_call_graph")
+
+    async def forward(owner):
+        return owner.executor
+
+    async def fan_out(_shard):
+        return await asyncio.gather(switchboard.call("y", None, forward))
+
+    assert await switchboard.call("x", fan_out, None) == ["b"]
+
+
+async def test_a_call_is_sent_although_a_long_queue_of_tasks_awaits_it(fleet):
+    executor = await fleet.add("a")
+    await fleet.cluster.place({"x": "a"})
+
+    async def first():
+        await asyncio.sleep(0.1)
+        return await fleet.router.ask("x", work, Work())
+
+    async def after(earlier):
+        return await earlier
+
+    with executor.owned("x").in_use():
+        task = asyncio.create_task(first())
+        for _ in range(sys.getrecursionlimit()):
+            task = asyncio.create_task(after(task))
+        assert await task == "a"
+
+
 async def test_a_drain_waits_for_a_handler_as_long_as_for_a_tasks_block(fleet):
     old, _ = await fleet.add("a"), await fleet.add("b")
     await fleet.cluster.place({"x": "a"})
