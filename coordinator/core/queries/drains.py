@@ -200,7 +200,7 @@ def _count_shard(
     at_ms: int,
 ) -> None:
     record, mark = namespace.drained[shard.key], namespace.failure_marks.get(shard.key)
-    if _was_stopped_later(shard, record) and mark is None:
+    if _was_stopped_later(soft, shard, record) and mark is None:
         return
     marked = with_marked({}, mark)
     failures = marked if soft is None else failures_of(namespace, soft, shard, at_ms)
@@ -234,8 +234,14 @@ def _settled_drains(
     return soft.drained.ran_after.get(shard.key, ())
 
 
-def _was_stopped_later(shard: Shard, record: DrainedShard) -> bool:
-    """Whether the shard has no owner because one that it got after the move has left cleanly."""
+def _was_stopped_later(soft: SoftState | None, shard: Shard, record: DrainedShard) -> bool:
+    """Whether the shard has no owner because one that it got after the move has left cleanly.
+
+    That does not excuse a shard that is known not to have run since the move.
+    """
+    ran_after = None if soft is None else soft.drained.ran_after.get(shard.key)
+    if ran_after is not None and not set(record.moved_by).issubset(ran_after):
+        return False
     has_left = shard.executor is None and shard.reserved is None and shard.cause is Cause.LEAVING
     return has_left and shard.since_ms >= record.moved_ms
 

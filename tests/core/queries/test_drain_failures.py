@@ -308,6 +308,16 @@ def test_a_finished_drain_stays_finished_when_all_executors_leave(world, has_ele
     assert result_of(world.run_for(15)).result == "ok"
 
 
+def test_a_drain_fails_if_the_new_owners_leave_before_its_shards_have_run(world):
+    begin_drain(world)
+    while world.keys_owned_by("e1"):
+        world.run_for(0.1)
+    for name in ("e2", "e3"):
+        world.stop_and_leave(name)
+    result = result_of(world.run_for(15))
+    assert (result.result, result.ownerless) == ("failing", 4)
+
+
 def test_moved_shards_whose_owners_have_crashed_are_counted_as_ownerless(world):
     begin_drain(world).run_for(6).crash("e2", "e3")
     result = result_of(world.run_for(8))

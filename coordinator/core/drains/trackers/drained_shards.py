@@ -34,7 +34,8 @@ class DrainedTracker:
         self._unconfirmed: dict[str, dict[str, float]] = {}
         """By executor and key, when the shard was first reported as running; `inf` if not yet."""
         self.ran_after: dict[str, tuple[int, ...]] = {}
-        """By key, the drains after whose move a start of the shard was confirmed."""
+        """By key, the drains after whose move a start of the shard was confirmed. A key that has
+        not moved under this leader is missing until then."""
         self.reported: dict[str, None] = {}
         """The keys whose failure was reported, and is not in their failure mark yet."""
         self.to_review: list[str] = []
@@ -55,6 +56,7 @@ class DrainedTracker:
             return
         if after is None or (before is not None and before.executor == after.executor):
             return
+        self.ran_after.setdefault(key, ())
         if after.executor in self._unconfirmed:
             self._unconfirmed[after.executor][key] = inf
         elif after.cause is Cause.FAILED:
