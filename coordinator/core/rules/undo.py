@@ -5,7 +5,7 @@ same checks and events, and can itself be undone.
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final, TypedDict
 
 from coordinator.core.commands import (
@@ -27,7 +27,7 @@ from coordinator.core.commands import (
     UnparkShard,
     UnpinShard,
 )
-from coordinator.core.model.actions import UndoState
+from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import Event, EventKind
 from coordinator.core.model.shard import HANDOFF_STATES, Shard
 from coordinator.core.model.types import TargetKind
@@ -113,12 +113,23 @@ def _end_drain(action: _Action) -> Outcome:
     """End the drain, or restore its former expiry if the action only changed that."""
     former = action.former.drain
     if former is not None and not _has_expired(former.until_ms, action.command):
-        return _start_drain(action)
+        outcome = _start_drain(action)
+        _restore_reason(action, action.txn.drains, former)
+        return outcome
     kind, target = _target(action.event)
     return admin.end_drain(
         action.txn,
         EndDrain(**action.common, kind=kind, target=target, reason=action.command.reason),
     )
+
+
+def _restore_reason[Record: (Drain, Cordon)](
+    action: _Action, changed: dict[Target, Record | None], former: Record
+) -> None:
+    """The reason for undoing a repeat belongs in its event, and is no reason for the action."""
+    target = _target(action.event)
+    if action.txn.records_details and (record := changed.get(target)) is not None:
+        changed[target] = replace(record, reason=former.reason, by=former.by)
 
 
 def _start_drain(action: _Action) -> Outcome:
@@ -144,7 +155,9 @@ def _end_cordon(action: _Action) -> Outcome:
     """End the cordon, or restore its former expiry if the action only changed that."""
     former = action.former.cordon
     if former is not None and not _has_expired(former.until_ms, action.command):
-        return _start_cordon(action)
+        outcome = _start_cordon(action)
+        _restore_reason(action, action.txn.cordons, former)
+        return outcome
     kind, target = _target(action.event)
     return admin.end_cordon(
         action.txn,
@@ -172,7 +185,10 @@ def _start_cordon(action: _Action) -> Outcome:
 def _unpark(action: _Action) -> Outcome:
     """End the park, or restore its former expiry if the action only changed that."""
     if action.former.was_parked and not _has_expired(action.former.until_ms, action.command):
-        return _park(action)
+        outcome, txn = _park(action), action.txn
+        if txn.records_details and (shard := txn.shards.get(action.event.shard or "")):
+            txn.put(shard.replace(note=action.former.note))
+        return outcome
     return parks.unpark(
         action.txn,
         UnparkShard(**action.common, key=action.event.shard or "", reason=action.command.reason),

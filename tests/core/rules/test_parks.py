@@ -213,3 +213,22 @@ def test_only_the_new_format_changes_what_a_repeated_action_records(state, has_d
     assert {(action.reason, action.by) for action in actions} == {(reason, by)}
     assert shard_record(state, "0").note == reason
     assert namespace.park_authors == ({"0": by} if has_details else {})
+
+
+def test_the_reason_for_undoing_a_repeat_does_not_become_that_of_the_action(state):
+    state.format = ACTION_DETAILS_FORMAT
+    target = {"namespace": NS, "kind": TargetKind.HOST, "target": "h", "at_ms": AT_MS}
+    again = {"reason": "audit", "by": "eve", "replaces_expiry": True}
+    for first, changes in [
+        (park(), {"note": "audit"}),
+        (commands.StartDrain(**target, id="d", reason="why", by="ops"), again),
+        (commands.StartCordon(**target, reason="why", by="ops"), again),
+    ]:
+        apply_ok(state, first)
+        apply_ok(state, replace(first, until_ms=END_MS, **changes))
+        apply_ok(state, replace(undo_last(state), reason="a mistake", by="eve"))
+        assert last_event(state).reason == "a mistake"
+    namespace = namespace_of(state)
+    actions = [*namespace.drains.values(), *namespace.cordons.values()]
+    assert [(one.reason, one.by, one.until_ms) for one in actions] == [("why", "ops", None)] * 2
+    assert (shard_record(state, "0").note, ends(state)) == ("why", {})
