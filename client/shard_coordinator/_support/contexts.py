@@ -41,6 +41,11 @@ class RunContext(Protocol):
         """
 
 
+running_work: Final = contextvars.ContextVar[tuple[Any, ...]]("running_work", default=())
+"""Each `Work` around the running code, the outermost first. Read it with `open_work`.
+
+It includes work that has ended, because a block can end in another context, and a task can outlive
+the work that has started it."""
 current_run: Final = contextvars.ContextVar[RunContext | None]("shard_run", default=None)
 current_executor: Final = contextvars.ContextVar[object]("executor", default=None)
 """Identifies the executor for which the running code works, so that a test can kill it."""

@@ -7,21 +7,19 @@ import math
 import threading
 from collections.abc import Callable, Iterable
 from functools import partial
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.contexts import current_run
+from shard_coordinator._support.contexts import current_run, running_work
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.ownership.progress import BlockRecord, ThreadWait
 from shard_coordinator.ownership.stop_record import StopRecord
-from shard_coordinator.ownership.work import STATE_USE, Work, running_job
-
-if TYPE_CHECKING:
-    from shard_coordinator.ownership.blocks import Block
 
 _CONNECTION_S: Final = 1.0
 
+STATE_USE: Final = "a use of stored state"
+"""The `what` of the blocks that `Stored.use` opens."""
 VALUE_LOST: Final = "the stored value can no longer be saved"
 """The message with which a store cancels the task that uses such a value."""
 # A request stops being work without an event, as when its response turns out to be a stream.
@@ -38,6 +36,12 @@ def current_task() -> asyncio.Task[Any] | None:
 def current_worker() -> object:
     """Return the running task, or else the running thread."""
     return current_task() or threading.current_thread()
+
+
+def running_job() -> Use | None:
+    """Return the run of a scheduled job to which the running code belongs."""
+    around = running_work.get()
+    return around[0].use if around and around[0].is_job else None
 
 
 class ClosedByStop(ConnectionResetError):  # noqa: N818 - names the event
@@ -59,8 +63,8 @@ class Use:
     """The run of the shard's task that it belongs to."""
     needs_task = False
     """Whether it may use the state of the shard's task, which a move then lets go on."""
-    inner_work: set[Work] | None = None
-    """If it is a set, it has the open blocks of this use's code, of any shard."""
+    inner_work: set[Any] | None = None
+    """If it is a set, it has the `Work` of each open block of this use's code, of any shard."""
     rank: tuple[float, int] | None = None
     """Its place in a chain of calls; see `chains.py`."""
 
@@ -135,7 +139,7 @@ class Use:
         """Note that the shard stops without it, so that its later changes are not saved."""
 
 
-class ShardTaskScope(abc.ABC):
+class ShardTaskScope[B: Use = Any](abc.ABC):
     """What a shard's handle needs of a run of `@executor.task`; see `TaskScope`."""
 
     activity: Activity
@@ -168,7 +172,7 @@ class ShardTaskScope(abc.ABC):
         """Whether balancing should not wait for this work of the run."""
 
     @abc.abstractmethod
-    def admits(self, block: Block) -> bool:
+    def admits(self, block: B) -> bool:
         """Whether a new block may begin, if the shard is owned."""
 
     @abc.abstractmethod
@@ -187,7 +191,7 @@ class ShardTaskScope(abc.ABC):
         """Whether the running code belongs to this run, and does not just have its context."""
 
     @abc.abstractmethod
-    def interrupt(self, block: Block) -> None:
+    def interrupt(self, block: B) -> None:
         """End the run although this block is open."""
 
     @abc.abstractmethod
@@ -200,17 +204,17 @@ class ShardTaskScope(abc.ABC):
 
     # Only a run that infers what its task means needs these.
 
-    def is_between_blocks(self, block: Block) -> bool:  # noqa: ARG002
+    def is_between_blocks(self, block: B) -> bool:  # noqa: ARG002
         """Whether the refusal of this block is the way in which its loop ends."""
         return False
 
-    def note_refused_thread(self, block: Block) -> None:  # noqa: B027
+    def note_refused_thread(self, block: B) -> None:  # noqa: B027
         """Note that a thread is refused this block, even one without the run's context."""
 
     def note_stop_check(self) -> None:  # noqa: B027
         """Note that the current task has read `is_wanted_elsewhere`."""
 
-    def note_block_end(self, block: Block, duration_s: float) -> None:  # noqa: B027
+    def note_block_end(self, block: B, duration_s: float) -> None:  # noqa: B027
         """Record a block that was admitted, and has ended."""
 
     def note_closed(self) -> None:  # noqa: B027
@@ -364,16 +368,16 @@ class Activity:
         del self._requests[save]
         self.notify()
 
-    def is_refused_in_a_loop(self, block: Block) -> bool:
+    def is_refused_in_a_loop(self, worker: object) -> bool:
         """Count a refusal. Return whether a run's task keeps catching them, and never awaits.
 
         Such a loop would block the event loop for ever, and with it the stop that cancels it.
         """
-        if block.is_in_thread or current_run.get() is None:
+        if current_run.get() is None:
             return False
-        if block.worker not in self._refusals:
-            asyncio.get_running_loop().call_soon(self._refusals.pop, block.worker)
-        count = self._refusals[block.worker] = self._refusals.get(block.worker, 0) + 1
+        if worker not in self._refusals:
+            asyncio.get_running_loop().call_soon(self._refusals.pop, worker)
+        count = self._refusals[worker] = self._refusals.get(worker, 0) + 1
         return count > _REFUSALS_MAX
 
     def set_wanted(self, *, is_wanted: bool) -> None:

@@ -10,8 +10,14 @@ from typing import Any, Final
 
 from shard_coordinator._support.contexts import calling_task, current_run
 from shard_coordinator.errors import LeaseLost
-from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use, current_task
-from shard_coordinator.ownership.work import STATE_USE, Work, open_work
+from shard_coordinator.ownership.activity import (
+    STATE_USE,
+    Activity,
+    ShardTaskScope,
+    Use,
+    current_task,
+)
+from shard_coordinator.ownership.work import Work, open_work
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 

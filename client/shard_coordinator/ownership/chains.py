@@ -13,7 +13,8 @@ rank, so that rank keeps falling.
 
 A call that no work waits for has no rank. Otherwise a handler that sends its own key the next step,
 and does not await that, would be a chain without an end. asyncio knows which tasks await another,
-also through `gather`, `wait` and task groups.
+also through `gather`, `wait` and task groups. Its public call graph lists a task once for each
+path, so a call becomes slow if over 20 layers of tasks each await several of the layer before.
 """
 
 import asyncio

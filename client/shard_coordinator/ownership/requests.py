@@ -17,14 +17,14 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
-from shard_coordinator._support.contexts import RunContext, current_run
+from shard_coordinator._support.contexts import RunContext, current_run, running_work
 from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import Caller, Rank, admits
 from shard_coordinator.ownership.request_counts import RequestCounts
-from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal, running_work
+from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal
 
 _log: Final = logging.getLogger("shard_coordinator.router")
 

@@ -14,13 +14,13 @@ from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator._support.in_use import in_use_manager
 from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator.errors import LeaseLost
-from shard_coordinator.ownership.activity import Activity, ShardTaskScope
+from shard_coordinator.ownership.activity import STATE_USE, Activity, ShardTaskScope
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.participants import Participants
 from shard_coordinator.ownership.request_counts import RequestCounts
 from shard_coordinator.ownership.requests import Request
-from shard_coordinator.ownership.work import STATE_USE, Work, has_entry, open_work, refusal
+from shard_coordinator.ownership.work import Work, has_entry, open_work, refusal
 
 # The largest load that the API accepts.
 LOAD_MAX: Final = 1e12
@@ -335,7 +335,8 @@ class Shard:
             activity.stop_record.note_refusal(block.worker(), is_between_blocks=is_between_blocks)
             scope.refuse_work()
         error = refusal(f"shard {self.key!r} is stopping")
-        if scope is None and activity.is_refused_in_a_loop(block):
+        is_plain_task = scope is None and not block.is_in_thread
+        if is_plain_task and activity.is_refused_in_a_loop(block.worker):
             raise asyncio.CancelledError from error
         raise error
 

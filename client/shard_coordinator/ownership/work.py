@@ -15,27 +15,19 @@ shard's state, which it can then change unseen. `requests.py` says what follows 
 """
 
 import asyncio
-import contextvars
 import logging
-from typing import TYPE_CHECKING, Any, Final, Self
+from typing import Any, Final, Self
 
+from shard_coordinator._support.contexts import running_work
 from shard_coordinator._support.green_threads import running_loop
 from shard_coordinator.errors import Misdirected
-
-if TYPE_CHECKING:
-    from shard_coordinator.ownership.activity import Activity, Use
+from shard_coordinator.ownership.activity import Activity, Use
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 
-STATE_USE: Final = "a use of stored state"
-"""The `what` of the blocks that `Stored.use` opens."""
 # Work counts as a loop once so many of its blocks have ended, or they have taken so long in all.
 _LOOP_BLOCKS: Final = 4
 _LOOP_S: Final = 1.0
-
-running_work: Final = contextvars.ContextVar[tuple["Work", ...]]("running_work", default=())
-"""The outermost first. It includes work that has ended, because a block can end in another context,
-and a task can outlive the work that has started it. Read it with `open_work`."""
 
 
 def open_work() -> tuple[Work, ...]:
@@ -49,12 +41,6 @@ def open_work() -> tuple[Work, ...]:
 def has_entry(around: tuple[Work, ...]) -> bool:
     """Whether any of this work `is_entry`. A block outside all such work is a server's request."""
     return around[0].is_entry or any(work.is_entry for work in around)
-
-
-def running_job() -> Use | None:
-    """Return the run of a scheduled job to which the running code belongs."""
-    around = running_work.get()
-    return around[0].use if around and isinstance(around[0], JobWork) else None
 
 
 def note_step() -> None:
@@ -96,6 +82,7 @@ class Work:
 
     is_entry = False
     """Whether it is a request, a job or a task's thread, and not just a block."""
+    is_job = False
 
     def __init__(self, activity: Activity, use: Use, around: tuple[Work, ...]) -> None:
         self.activity: Final = activity
@@ -181,7 +168,7 @@ class JobWork(Work):
     """One run of a scheduled job. It is inside no other work, whichever code has woken it."""
 
     __slots__ = ()
-    is_entry = True
+    is_entry = is_job = True
 
     def __init__(self, activity: Activity, use: Use) -> None:
         super().__init__(activity, use, ())

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from typing import Final
 
 from shard_coordinator.errors import FencedOut
+from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.shard import end_as_idle
-from shard_coordinator.ownership.work import STATE_USE
 from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.entries import Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker

@@ -10,8 +10,9 @@ from typing import Any, Final, TypedDict, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.errors import Misdirected
+from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard, participants_of
-from shard_coordinator.ownership.work import STATE_USE, note_step, refusal
+from shard_coordinator.ownership.work import note_step, refusal
 from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved

@@ -17,7 +17,7 @@ from typing import Any, Final, cast
 
 from shard_coordinator._support import signals
 from shard_coordinator._support.alarm import Alarm
-from shard_coordinator._support.contexts import CreateTask, calling_task, current_run
+from shard_coordinator._support.contexts import CreateTask, calling_task, current_run, running_work
 from shard_coordinator._support.user_code import pacing
 from shard_coordinator._support.user_code.run_context import install_hooks
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
@@ -33,7 +33,6 @@ from shard_coordinator.executor.runs.pool_calls import PoolCall, watch_waits
 from shard_coordinator.executor.runs.survivors import Survivors, is_unfinished, name_of
 from shard_coordinator.ownership.activity import current_task
 from shard_coordinator.ownership.shard import Shard, lease_ends_at, why_lease_ends
-from shard_coordinator.ownership.work import running_work
 
 _log: Final = logging.getLogger("shard_coordinator.bodies")
 

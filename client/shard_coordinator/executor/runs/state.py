@@ -11,10 +11,9 @@ from shard_coordinator._support.contexts import state_task
 from shard_coordinator.executor.runs.generators import GeneratorRun, state_generator
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.threads import in_one_thread
-from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.ownership.activity import STATE_USE, Activity
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.shard import Shard
-from shard_coordinator.ownership.work import STATE_USE
 
 type StateGenerator[T = Any] = Callable[[Shard], AsyncIterator[T] | Iterator[T]]
 OpenState = Callable[[Shard], AbstractAsyncContextManager[Any]]

@@ -12,11 +12,11 @@ from shard_coordinator.executor.runs.members import Member, Role
 from shard_coordinator.executor.runs.scope import Ending, Scope
 from shard_coordinator.executor.runs.survivors import Survivors, name_of
 from shard_coordinator.ownership.activity import ShardTaskScope, Use, current_task, current_worker
-from shard_coordinator.ownership.blocks import is_in_block
+from shard_coordinator.ownership.blocks import Block, is_in_block
 from shard_coordinator.ownership.shard import Shard
 
 
-class TaskScope[M: Member](Scope[M], ShardTaskScope):
+class TaskScope[M: Member](Scope[M], ShardTaskScope[Block]):
     """One run of a task function, with its children. A subclass decides when each is cancelled."""
 
     _limits = StopLimits(repeat_s=CLEANUP_S, clean_up_min_s=CLEANUP_S)

@@ -11,7 +11,8 @@ from typing import Any, Final
 
 from shard_coordinator._support.held_slot import release_slot
 from shard_coordinator.errors import Contended, OutcomeUnknown, TimedOut, Unavailable
-from shard_coordinator.ownership.work import refusal, running_job
+from shard_coordinator.ownership.activity import running_job
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored import calls
 from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache

@@ -8,7 +8,7 @@ from types import TracebackType
 from typing import Any, Final, NoReturn
 
 from shard_coordinator._support.green_threads import running_loop
-from shard_coordinator.ownership.work import STATE_USE
+from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry
 from shard_coordinator.stored.transactions import mistakes
