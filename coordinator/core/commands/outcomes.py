@@ -15,6 +15,7 @@ class Reason(StrEnum):
     NAMESPACE_NOT_EMPTY = "namespace_not_empty"
     EXECUTOR_NOT_FOUND = "executor_not_found"
     SHARD_NOT_FOUND = "shard_not_found"
+    DRAIN_NOT_FOUND = "drain_not_found"  # no rule gives it, but old snapshots can have it
     EVENT_NOT_FOUND = "event_not_found"
     JOB_NOT_FOUND = "job_not_found"
     CONFLICT = "conflict"

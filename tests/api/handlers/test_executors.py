@@ -51,13 +51,14 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "heartbeat_interval_s": 1.0,
         "status": "active",
         "on_lease_loss": "stop",
-        # No shard is excluded from the lease, and the node understands the heartbeat field
-        # `starting`. A report interval of 0 requests the shard list in the next heartbeat.
+        # No shard is excluded from the lease. A report interval of 0 requests the shard list
+        # in the next heartbeat.
         "not_renewed": [],
         "accepts_memory": True,
         "accepts_unused": True,
         "accepts_clean_stops": True,
         "accepts_ends": True,
+        "accepts_requests": True,
         "report_interval_s": 0.0,
         "release_timeout_s": 30.0,
     }

@@ -19,7 +19,7 @@ from tests.client.sessions.session import Session
 # The last words of the commands that change neither the cluster nor a file that it could read.
 READ_ONLY = {
     *("capacity", "check", "completion", "decision", "history", "list", "lookup", "plan", "show"),
-    *("dashboard", "status", "use", "verify", "version", "wait", "watch", "what-if"),
+    *("dashboard", "status", "use", "verify", "version", "wait", "wakes", "watch", "what-if"),
     "run",  # an executor, or a job: neither changes the cluster's facts
 }
 
