@@ -57,6 +57,7 @@ class KeyUse[E](Struct, eq=False):
     on_assigned: Callable[[object], object] | None = None  # gets each new value of its key
     has_value: bool = False  # user code has got the shared value through it
     has_blocks: bool = False  # of `transaction`
+    has_commit: bool = False  # one of those blocks has applied its changes
     is_copy_changed: Callable[[Any], bool] | None = None  # `DeadCopy.is_changed` of its last block
     open_blocks: int = 0  # that have got their copy, and have not ended
     has_last_block_failed: bool = False  # outside the request's task, so its error may arrive late

@@ -121,6 +121,7 @@ class Block:
     async def _apply_and_save(self, draft: Draft) -> None:
         entry, use = self.entry, self._use
         self._apply(draft)
+        use.has_commit = True
         if use.has_only_blocks:
             use.saved_after = entry.numbers.queued
         # Releasing the turn before the save lets the next blocks share this write. A key that other

@@ -168,14 +168,18 @@ async def test_a_jobs_next_run_waits_for_anyios_thread(may_end):
     async with LocalCluster(shard_count=1) as cluster:
         executor = Executor(cluster.endpoints, namespace="test", name="a")
 
+        def work():  # on a busy machine, a run can time out before its thread begins
+            runs.append(None)
+            may_end.wait(60)
+
         @executor.job(every=1, timeout_s=2)
         async def report(_shard):
-            runs.append(cluster.now())
-            await to_thread.run_sync(may_end.wait, 60)
+            await to_thread.run_sync(work)
 
         async with executor:
+            await cluster.until(lambda: runs, within_s=600)
             await cluster.advance(30)
             count = len(runs)
             may_end.set()
-            await cluster.until(lambda: runs[1:], within_s=60)
+            await cluster.until(lambda: runs[1:], within_s=600)
     assert count == 1

@@ -151,6 +151,16 @@ async def test_a_block_of_a_use_that_was_interrupted_changes_nothing(keys, store
     assert (await count(keys), store.values) == (0, {})
 
 
+async def test_a_use_that_is_interrupted_after_a_commit_is_not_repeated(keys):
+    with pytest.raises(OutcomeUnknown):  # noqa: PT012
+        async with keys.use() as stored:
+            async with stored.transaction() as counter:
+                counter["count"] += 1
+            RequestKeys(stored, is_write=True).cancel_request()
+            await asyncio.sleep(5)
+    assert await count(keys) == 1
+
+
 async def test_a_nested_block_raises_and_a_new_task_gets_its_own_turn(keys):
     async with keys.use() as stored, stored.transaction() as counter:
         with pytest.raises(RuntimeError, match="already in a transaction"):
