@@ -68,7 +68,8 @@ async def _begin_and_perform(world, patch):
 
 
 def _advance_only_when_quiet(patch, *, has_processes):
-    older_threads = set(threading.enumerate())
+    # The threads of earlier scenes are frozen, except that anyio's pool serves the whole process.
+    older_threads = {one for one in threading.enumerate() if not one.name.startswith("AnyIO")}
 
     def real_wait_s(_time):
         wait_until_quiet(older_threads, has_processes=has_processes)

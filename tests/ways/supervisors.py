@@ -78,6 +78,7 @@ def _supervise():
     selectors.PollSelector = _SelectorWithoutTimeouts
     kernel.KillTimer.set = lambda _timer, _delay_s: None  # it would count real time
     time.sleep = lambda _seconds: os.sched_yield()
+    sys.unraisablehook = lambda _: None  # a signal can find the wakeup socket closed at the exit
     supervisor.main(sys.argv[1:])
 
 
