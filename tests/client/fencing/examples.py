@@ -1,7 +1,7 @@
 """Lets the fencing tests run the manual's own code.
 
 `BLOCKS` has the code blocks of docs/fencing.md, by the name that follows the language in their
-opening line. `MIGRATION` is the SQL in docs/upgrade.md that upgrades the fence's table, in
+opening line. `MIGRATION` is the SQL in the changelog that upgrades the fence's table, in
 which a store keeps the highest epoch that it has seen for each shard.
 """
 
@@ -14,7 +14,7 @@ DOCS = Path(__file__).parents[3] / "docs"
 PAGE = (DOCS / "fencing.md").read_text()
 BLOCKS = dict(re.findall(r"```(?:python|sql) (\w+)\n(.*?)```", PAGE, re.DOTALL))
 (MIGRATION,) = re.findall(
-    r"```sql migration\n(.*?)```", (DOCS / "upgrade.md").read_text(), re.DOTALL
+    r"```sql migration\n(.*?)```", (DOCS.parent / "CHANGELOG.md").read_text(), re.DOTALL
 )
 
 

@@ -3,7 +3,7 @@
 `admit` records a shard's epoch in the table `shard_fence`, inside the caller's transaction, and
 raises `FencedOut` if a higher one is there. `db` is a database with that table and an empty table
 `jobs`. A `token` stands for the owner of a shard, by default "a" in the namespace "jobs".
-`MIGRATION` is the SQL in docs/upgrade.md that upgrades the table of an earlier release.
+`MIGRATION` is the SQL in the changelog that upgrades the table of an earlier release.
 """
 
 import threading
