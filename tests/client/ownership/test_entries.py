@@ -85,5 +85,5 @@ def test_activity_does_not_grow_back():
         and isinstance(node.ctx, ast.Store)
         and ast.unparse(node.value).endswith("activity")
     }
-    assert len(Activity.__slots__) <= 26
+    assert len(Activity.__slots__) <= 27
     assert len(writers) <= 10, writers

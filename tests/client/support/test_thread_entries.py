@@ -16,6 +16,7 @@ STARTERS = {"Thread", "Timer", "ThreadPool", "ThreadPoolExecutor", "to_thread", 
 
 WITHOUT_USER_CODE = {
     "_support/frameworks/django/connections.py": "replaces asgiref's own pool after a fork",
+    "_support/frameworks/flask/lent_globals.py": "tries a SQLite connection from another thread",
     "_support/log_writer.py": "writes the log",
     "_support/thread_gate.py": "refills the gate",
     "admin/operator.py": "reads and writes backups",

@@ -92,7 +92,7 @@ class _Call:
         function = self._function if is_async(self._function) else self._call_in_thread
         try:
             result = await run_callback(function)
-        except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001 - user code
+        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - user code
             if is_cancelling():
                 return asyncio.CancelledError()
             return error
