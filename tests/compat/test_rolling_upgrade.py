@@ -27,7 +27,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEWEST_FORMAT = 8
+NEWEST_FORMAT = 9
 """The highest format that the last release can read."""
 
 
@@ -100,7 +100,7 @@ async def test_nodes_without_journals_get_them_during_the_upgrade(
 
 
 @pytest.mark.parametrize("nodes", ["journal"], indirect=True)
-async def test_a_stop_is_clean_only_with_upgraded_nodes_and_an_upgraded_owner(
+async def test_a_stop_is_clean_in_each_mix_of_the_releases(
     tmp_path, processes, nodes: NodeProcesses, release_dir
 ):
     starts = asyncio.Queue()
@@ -122,20 +122,18 @@ async def test_a_stop_is_clean_only_with_upgraded_nodes_and_an_upgraded_owner(
         view = await operator.shard("jobs", "k")
         return (view.executor, view.health) == (name, "running")
 
-    async with Operator(nodes.urls) as operator, current_executor("x") as x:
+    async with Operator(nodes.urls) as operator, current_executor("x"):
         await operator.declare_shards("jobs", ["k"])
         assert not await starts.get()
-        async with current_executor("y") as y:
-            assert not await is_move_clean("y")
+        async with current_executor("y"):
+            assert await is_move_clean("y")
             for name in nodes.names[:-1]:
                 await nodes.restart_as(name, COMPACTING_SERVER)
             await nodes.make_leader(operator, nodes.names[0])
-            assert not await is_move_clean("x")
+            assert await is_move_clean("x")
             assert (await operator.cluster()).format == NEWEST_FORMAT
 
             await nodes.restart_as(nodes.names[-1], COMPACTING_SERVER)
-            sessions = [executor._components.heartbeats for executor in (x, y)]
-            await until(lambda: all(one.response.accepts_clean_stops for one in sessions))
             assert await is_move_clean("y")
 
             command = released_executor_command(
@@ -149,7 +147,7 @@ async def test_a_stop_is_clean_only_with_upgraded_nodes_and_an_upgraded_owner(
             await until(has_joined, within_s=60)
             await operator.move_shard("jobs", "k", "old", reason="test")
             await until(partial(is_owned_by, "old"))
-            assert not await is_move_clean("x")
+            assert await is_move_clean("x")
             await until(nodes.replicas_are_equal)
 
 

@@ -114,11 +114,21 @@ def import_shards(draw: Draw):
     return import_new_pins(draw) if draw.chance(0.4) else import_saved_file(draw)
 
 
+def imported_pin(draw: Draw, key, pin):
+    """A row without an expiry keeps that of the present pin."""
+    present = draw.cluster.read_facts().get(draw.fact("pin", key))
+    if pin and present and pin.hours_left == "never":
+        return Pin(pin.executor, present.hours_left)
+    return pin
+
+
 def import_new_pins(draw: Draw):
     keys, executor = draw.rng.sample(KEYS, 5), draw.rng.choice([*ZONE_BY_EXECUTOR])
     Path("pins.csv").write_text("key,pinned_to\n" + "".join(f"{key},{executor}\n" for key in keys))
     effect = {draw.fact("shard", key): True for key in keys}
-    effect |= {draw.fact("pin", key): Pin(executor, hours_left="never") for key in keys}
+    effect |= {
+        draw.fact("pin", key): imported_pin(draw, key, Pin(executor, "never")) for key in keys
+    }
     return Plan("pins.csv", effect)
 
 
@@ -130,7 +140,9 @@ def import_saved_file(draw: Draw):
         if namespace == source_namespace and subject in {"shard", "park"}:
             effect[draw.fact(subject, key)] = True
             # The shard gets its saved pin, or loses its pin if it had none.
-            effect[draw.fact("pin", key)] = saved.get(Fact(namespace, "pin", key))
+            effect[draw.fact("pin", key)] = imported_pin(
+                draw, key, saved.get(Fact(namespace, "pin", key))
+            )
     return Plan(file, effect)
 
 
