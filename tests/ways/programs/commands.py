@@ -15,11 +15,12 @@ from tests.ways.record import KEY
 from tests.ways.stops import NO_STOP
 
 # Like a worker, it finishes its job after SIGTERM. That signal also interrupts `read`.
+# It ends only after its credit, because a plain task's thread saves as soon as it has ended.
 _SCRIPT = """
 trap 'echo told' TERM
 echo began
 until read status <&1; do :; done
-[ "$status" = 0 ] && echo done
+[ "$status" = 0 ] && echo done && until read credited <&1; do :; done
 exit "$status"
 """
 
@@ -74,9 +75,11 @@ class Command(Task):
                 piece.was_told = True
                 job.cancel()
                 writer.write(status)
-            elif line == b"done\n" and piece:
-                state["credits"] += 1
-                piece.outcome, piece.ended = "done", self.world.now()
+            elif line == b"done\n":
+                if piece:
+                    state["credits"] += 1
+                    piece.outcome, piece.ended = "done", self.world.now()
+                writer.write(b"credited\n")
         if piece and piece.outcome != "done":  # every process has closed the socket
             job.cancel()
             piece.outcome, piece.ended = "killed", self.world.now()
