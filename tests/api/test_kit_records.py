@@ -116,7 +116,7 @@ def class_name(record: type) -> str:
 @pytest.mark.parametrize(("kit", "node"), REQUESTS, ids=class_name)
 def test_nodes_can_decode_every_request_of_the_kit(kit: type, node: type):
     sent, read = fields_of(kit), fields_of(node)
-    assert sent.keys() == read.keys()
+    assert sent.keys() == read.keys() - {"is_repeat"}
     for name in sent:
         assert json_types(sent[name].type) <= json_types(read[name].type), name
         assert sent[name].required or not read[name].required, name

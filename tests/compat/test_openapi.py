@@ -18,9 +18,9 @@ from tests.compat.release import VERSIONS, read_fixture
 REMOVED_FIELDS = {
     *("accepts_starting", "accepts_waiting", "accepts_traffic", "accepts_failing", "accepts_store"),
     *("accepts_notice", "accepts_extensions", "accepts_jobs", "accepts_health"),
-    *("is_repeat", "repeat_failed_stops"),
+    "repeat_failed_stops",
 }
-"""The manual of 0.20.0 tells no executor to read or send them."""
+"""The manual of 0.20.0 tells no executor to read them."""
 
 
 @pytest.fixture(scope="module", params=VERSIONS[-1:])

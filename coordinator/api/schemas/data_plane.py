@@ -180,6 +180,7 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     clean_stops: list[ClaimRecord] = []
     """Shards that ran, and have stopped in time and without an error. This releases nothing, so
     send it with `released`, or before you deregister. It needs `accepts_clean_stops`."""
+    is_repeat: bool = False  #: Ignored.
     is_early: bool = False
     """The `idle` shards end before their timeout, for lack of room. It only affects a metric."""
     only_new: bool = False

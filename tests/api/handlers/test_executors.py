@@ -300,3 +300,15 @@ async def test_deregistration_racing_with_a_new_incarnation_hands_over_at_once(
         api.request("DELETE", f"{ns_path}/executors/e1?incarnation=e1-a"),
     )
     await wait_for_assignments(api, ns_path, "e1-b", count=2)
+
+
+async def test_a_failed_stop_is_recorded_if_its_executor_marks_it_as_a_repeat(api: ApiClient):
+    """A released manual told executors to send `is_repeat`."""
+    ns_path = await api.create_namespace()
+    await api.join(ns_path, "e1")
+    stop = {"key": "a", "epoch": 1, "cause": "error", "error": "disk full"}
+    body = {"incarnation": "e1-a", "failed_stops": [stop], "is_repeat": True}
+    response = await api.post(f"{ns_path}/executors/e1/acks", body)
+    assert response.body.keys() == {"cursor"}
+    events = (await api.get(f"{ns_path}/events")).body["events"]
+    assert [event["shard"] for event in events if event["kind"] == "stop_failed"] == ["a"]
