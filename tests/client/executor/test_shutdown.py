@@ -129,11 +129,12 @@ async def test_uncancellable_user_code_does_not_block_leaving(fake, callback_log
     stop_may_end.set()
 
 
-async def test_cancellation_during_the_join_stops_started_shards(fake, callback_log):
+async def test_cancellation_during_the_join_stops_started_shards(fake, callback_log, monkeypatch):
     fake.assign(a=to_run(epoch=5))
     executor = fake.new_executor(callback_log)
     # Keep `__aenter__` waiting for the join, while its heartbeats and polls already run.
-    executor._join = asyncio.Event().wait
+    join = "shard_coordinator.executor.executor.wait_for_join"
+    monkeypatch.setattr(join, lambda *_: asyncio.Event().wait())
     entering = asyncio.create_task(executor.__aenter__())
     await until(executor.running)
     entering.cancel()
