@@ -1,7 +1,6 @@
 """Begins runs when they are due and a slot is free."""
 
 import math
-from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
 from datetime import UTC
 from functools import partial
@@ -12,8 +11,9 @@ from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator._support.user_code.pacing import Pacer
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 from shard_coordinator.executor.jobs.attempts import Attempt, Check
+from shard_coordinator.executor.jobs.check_queue import CheckQueue
 from shard_coordinator.executor.jobs.load import JobLoad
-from shard_coordinator.executor.jobs.off_checks import OffCheck, StalledChecks
+from shard_coordinator.executor.jobs.off_checks import OffCheck
 from shard_coordinator.executor.jobs.progress import ShardJob
 from shard_coordinator.executor.jobs.records import JobRecords
 from shard_coordinator.executor.jobs.results import Results
@@ -49,7 +49,9 @@ class Dispatcher:
         self._threads: Final = ReusedThreads()
         self._running: Final[dict[ShardJob, Attempt]] = {}
         self._with_slot: Final[set[ShardJob]] = set()  # all but those whose save is overdue
-        self._stalls: Final = defaultdict[str, StalledChecks](StalledChecks)  # by job
+        self._checks: Final = CheckQueue()
+        self._check_slots: Final = max(1, load.slots // 2)  # the others are for runs that come due
+        self._hung_checks: set[OffCheck] = set()  # their threads may still hold a connection
 
     def open(self) -> None:
         """Use the running event loop."""
@@ -74,12 +76,18 @@ class Dispatcher:
     def _enqueue(self, job: ShardJob) -> None:
         if job.has_new_version:
             self._results.record_version(job)
-        job.advance_if_requested(self._records.now_ms())
+        now_ms = self._records.now_ms()
+        job.advance_if_requested(now_ms)
+        self._put(job, now_ms)
+
+    def _put(self, job: ShardJob, now_ms: int) -> None:
         self._queue.put(job)
+        self._checks.put(job, now_ms)
 
     def remove(self, job: ShardJob) -> None:
-        """Begin no more runs of a job whose shard has stopped."""
+        """Begin nothing for a job that is running, or whose shard has stopped."""
         self._queue.discard(job)
+        self._checks.discard(job)
 
     def begin_due_runs(self) -> None:
         """Fill the free slots, and set the timer for the next run."""
@@ -88,12 +96,32 @@ class Dispatcher:
             run = self._tenants[job.record.key].run
             until_ms = self._results.last_retry_waits_until(job, now_ms)
             if until_ms is None and self._may_begin(job, run):
-                self._queue.discard(job)
                 self._begin_or_skip(job, run.handle, now_ms)
             else:
                 job.postpone(until_ms or now_ms + _POSTPONE_MS)
                 self._queue.put(job)
-        self._alarm.set(math.inf if job is None else (job.ready_ms - now_ms) / 1000)
+        next_ms = min(math.inf if job is None else job.ready_ms, self._begin_due_checks(now_ms))
+        self._alarm.set((next_ms - now_ms) / 1000)
+
+    def _begin_due_checks(self, now_ms: int) -> float:
+        """Give checks the slots that no run needs. Return when to try again, if no attempt ends."""
+        while (first := self._checks.first()) is not None:
+            at_ms, job = first
+            if at_ms > now_ms:
+                return at_ms
+            if not self._has_slot_for_check(now_ms):
+                break
+            self._checks.discard(job)
+            run = self._tenants[job.record.key].run
+            self._hung_checks = {check for check in self._hung_checks if check.is_calling}
+            if len(self._hung_checks) < self._check_slots and self._may_begin(job, run):
+                self._begin_check(job, run.handle, now_ms)
+        return math.inf
+
+    def _has_slot_for_check(self, now_ms: int) -> bool:
+        if len(self._with_slot) >= self._load.slots or any(self._queue.overdue(now_ms)):
+            return False
+        return sum(isinstance(one, Check) for one in self._running.values()) < self._check_slots
 
     def _may_begin(self, job: ShardJob, run: ShardRun) -> bool:
         if job.reads_new_version:
@@ -102,21 +130,28 @@ class Dispatcher:
         return run.admits_jobs and not self._records.awaits_first(job.record)
 
     def _begin_or_skip(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
-        check, stalls = job.check_of_next_run, self._stalls[job.definition.name]
-        if check is not None and not check.is_off and stalls.excuses(job.ready_ms, now_ms):
-            check = None
-        if check is not None and (call := check.due_call(now_ms)) is not None:
-            attempt = Check(call, shard, job.record.next_ms, now_ms, self._load.slots, zone=UTC)
-            on_end = partial(self._end_check, check, attempt)
-            self._start(job, attempt, partial(check.log_error, shard), on_end)
-        elif check is not None and check.is_off:
-            if until_ms := check.holds_run_until(job.record.next_ms, job.after(now_ms), now_ms):
+        check, due_ms = job.check_of_next_run, job.due_ms(now_ms)
+        was_off = check is not None and check.was_off_before(due_ms)
+        if (was_off or job.leaves_no_gap) and self._begin_check(job, shard, now_ms):
+            if not job.definition.wakes:
+                shard.activity.touch()  # as the run would
+        elif check is not None and was_off:
+            if until_ms := check.holds_run_until(due_ms, job.after(now_ms), now_ms):
                 job.postpone(until_ms)
             else:
                 self._results.record_skip(job)
-            self._queue.put(job)
+            self._put(job, now_ms)
         else:
             self._begin(job, shard, now_ms)
+
+    def _begin_check(self, job: ShardJob, shard: Shard, now_ms: int) -> bool:
+        """Return whether a check has begun."""
+        if (check := job.check_of_next_run) is None or (call := check.due_call(now_ms)) is None:
+            return False
+        attempt = Check(call, shard, job.record.next_ms, now_ms, self._load.slots, zone=UTC)
+        on_end = partial(self._end_check, check, attempt)
+        self._start(job, attempt, partial(check.log_error, shard), on_end)
+        return True
 
     def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
         definition = job.definition if job.lookup is None else job.lookup.next_call()
@@ -134,6 +169,7 @@ class Dispatcher:
         on_failure: Callable[[BaseException], object],
         on_end: Callable[[], object],
     ) -> None:
+        self.remove(job)
         self._running[job] = attempt
         self._with_slot.add(job)
         attempt.shard.activity.begin(attempt)
@@ -141,11 +177,10 @@ class Dispatcher:
         attempt.start(self._threads, self._pacer, self._recorder, on_failure, release_slot)
         attempt.task.add_done_callback(lambda _: self._end(job, on_end))
 
-    def _end_check(self, check: OffCheck, attempt: Attempt) -> None:
-        now_ms = self._records.now_ms()
-        check.take_result(attempt.result, now_ms, has_succeeded=attempt.has_succeeded)
-        stalls = self._stalls[attempt.job.name]
-        stalls.add(attempt.duration_ms, now_ms, has_succeeded=attempt.has_succeeded)
+    def _end_check(self, check: OffCheck, attempt: Check) -> None:
+        check.take_result(attempt, self._records.now_ms())
+        if check.is_calling:
+            self._hung_checks.add(check)
 
     def _fail(self, job: ShardJob, error: BaseException) -> None:
         self._results.record_error(job, self._running[job], error)
@@ -158,7 +193,7 @@ class Dispatcher:
         self._with_slot.discard(job)
         attempt = self._running.pop(job)
         record()
-        if not job.definition.wakes:
+        if not (job.definition.wakes or isinstance(attempt, Check)):
             attempt.shard.activity.touch()
         attempt.shard.activity.end_save(attempt)
         if (tenant := self._tenants.get(attempt.shard.key)) is not None:
@@ -172,7 +207,8 @@ class Dispatcher:
             return 0
         now_ms = self._records.now_ms()
         job = self._queue.next_beside(self._running, now_ms)
-        return math.inf if job is None else max(0, job.ready_ms - now_ms)
+        check_ms, _ = self._checks.first() or (math.inf, None)
+        return max(0, min(check_ms, math.inf if job is None else job.ready_ms) - now_ms)
 
     def late(self) -> Iterator[ShardJob]:
         """Yield the jobs that have waited for a slot for a second or more, except retries."""

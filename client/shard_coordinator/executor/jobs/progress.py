@@ -21,7 +21,7 @@ from shard_coordinator.executor.jobs.retries import (
     limited_wait_ms,
     with_jitter,
 )
-from shard_coordinator.executor.jobs.schedules import MINUTE_MS, Cron, Schedule
+from shard_coordinator.executor.jobs.schedules import MINUTE_MS, Schedule
 from shard_coordinator.wire.protocol import JobProgress
 
 CLOCK_SKEW_MS: Final = 60_000  # nodes let an owner replace a due time that is further ahead
@@ -163,13 +163,20 @@ class ShardJob:
 
     @property
     def check_of_next_run(self) -> OffCheck | None:
-        """The check that can skip the next attempt. An operator's request always runs.
+        """The check that can skip the next attempt. An operator's request always runs."""
+        return None if self.schedule is None or self.requested_ms else self.off_check
 
-        So does a single date. A function that returns the next appointment returns None once the
-        last one is due, so a check would drop the very run that the function has asked for.
-        """
-        is_one_date = isinstance(self.schedule, Cron) and self.schedule.names_one_date
-        return None if self.schedule is None or self.requested_ms or is_one_date else self.off_check
+    def check_time_ms(self, now_ms: int) -> int | None:
+        """Return when to check whether the job is off at its coming due time, if at all."""
+        if (check := self.check_of_next_run) is None:
+            return None
+        due_ms = self.record.next_ms if self.record.next_ms > now_ms else self.after(now_ms)
+        return check.time_ahead_of(due_ms, now_ms)
+
+    @property
+    def leaves_no_gap(self) -> bool:
+        """Whether each run lasts until the next is due, so that a check can only delay one."""
+        return self.schedule is not None and self.usual_ms >= self.schedule.period_ms
 
     def skip(self, now_ms: int) -> None:
         """Drop the run that is due, and its failure, because the job has been turned off."""

@@ -76,11 +76,6 @@ class Cron:
     def __str__(self) -> str:
         return f"{self._expression} {self.zone}"
 
-    @property
-    def names_one_date(self) -> bool:
-        """Whether it is due at most once a year, which is how cron expresses a single run."""
-        return self.period_ms >= 365 * 24 * 60 * MINUTE_MS
-
     def after(self, _key: str, at_ms: int) -> int:
         """Return the first due time after `at_ms`."""
         return _match_after(self._expression, self.zone, at_ms // MINUTE_MS)

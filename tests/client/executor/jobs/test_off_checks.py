@@ -39,6 +39,7 @@ async def test_runs_are_skipped_while_the_job_is_off(site, argument, on, off):
     await start(site, **{argument: setting.read})
     assert await runs_within(site, HOUR) == 6
     setting.value = off
+    assert await runs_within(site, 600) <= 1
     assert await runs_within(site, HOUR) == 0
     setting.value = on
     assert await runs_within(site, HOUR) == 6  # and none is made up for
@@ -58,33 +59,76 @@ async def test_a_result_from_before_a_due_time_does_not_drop_its_run(site, cause
     setting.value = cron if later == "on" else None
     assert await runs_within(site, HOUR) == runs
     assert [due.minute for due in site.begun["a"]] == [30] * runs
-    assert setting.reads == (4 if cause == "failed check" else 3)
+    assert setting.reads == (6 if cause == "failed check" else 4)
 
 
-@pytest.mark.parametrize(("hanging", "late_s"), [(8, 16), (1, 17)])
-async def test_checks_that_keep_hanging_do_not_hold_up_a_burst(site, hanging, late_s):
+@pytest.mark.parametrize("duration_s", [2, DAY])
+async def test_a_slow_function_delays_no_run(site, duration_s):
     keys, reads = [*"abcdefgh"], []
 
     async def cron(_shard):
         reads.append(1)
-        if (number := len(reads) - len(keys)) <= 0:
-            return "0 9 * * *"
-        await asyncio.sleep(DAY if number <= hanging else 1.5)
-        return None
+        await asyncio.sleep(duration_s * (len(reads) > len(keys)))
+        return "0 9 * * *"
 
-    await site.start("w", schedule={"cron": cron}, keys=keys, max_concurrent_jobs=1)
+    await site.start("w", schedule={"cron": cron}, keys=keys, max_concurrent_jobs=2)
     await site.cluster.run_jobs(HOUR - 1)
-    await site.cluster.advance(1 + late_s)
-    assert len(site.done) == hanging  # after a single hang, the others are still found to be off
-    assert len(reads) - len(keys) == (3 if hanging > 1 else len(keys))
+    await site.cluster.advance(2)
+    assert (len(site.done), len(reads)) == (len(keys), 2 * len(keys))
 
 
-@pytest.mark.parametrize(("cron", "runs"), [("0 9 15 1 *", 1), ("0 9 15 * *", 0)])
-async def test_a_single_date_runs_although_no_date_follows_it(site, cron, runs):
-    setting = Setting(cron)
-    await start(site, cron=setting.read)
+async def test_checks_take_at_most_half_of_the_slots(site):
+    reads = []
+
+    async def cron(_shard):
+        reads.append(1)
+        await asyncio.sleep(DAY * (len(reads) > 4))
+        return "11 8 * * *"
+
+    await site.start("w", schedule={"cron": cron}, keys=[*"abcd"], max_concurrent_jobs=2)
+    await site.cluster.run_jobs(361)
+    assert len(reads) == 5
+
+
+@pytest.mark.heavy
+async def test_checks_that_hang_take_few_threads(site):
+    keys, reads, may_end = [*"abcd"], [], threading.Event()
+
+    def cron(_shard):
+        reads.append(1)
+        if len(reads) > len(keys):
+            may_end.wait()
+        return "0 9 * * *"
+
+    await site.start("w", schedule={"cron": cron}, keys=keys, max_concurrent_jobs=2)
+    try:
+        await site.cluster.run_jobs(HOUR + 60)
+    finally:
+        may_end.set()
+    assert (len(site.done), len(reads)) == (len(keys), len(keys) + 1)
+
+
+@pytest.mark.parametrize("failures", [0, 9])
+@pytest.mark.parametrize("cron", ["0 9 15 1 *", "0 9 * * *"])
+async def test_the_last_appointment_runs_although_none_follows_it(site, cron, failures):
+    ends_at = site.cluster.time() + HOUR - 60
+
+    async def next_appointment(_shard):
+        return cron if site.cluster.time() < ends_at else None
+
+    site.fails = lambda *_: len(site.begun["a"]) <= failures
+    await start(site, cron=next_appointment)
+    assert await runs_within(site, 2 * DAY) == failures + 1
+
+
+@pytest.mark.heavy
+async def test_a_job_whose_runs_leave_no_gap_is_turned_off(site):
+    setting = Setting(20)
+    site.duration_s = lambda *_: 30
+    await start(site, every=setting.read)
     setting.value = None
-    assert await runs_within(site, 2 * HOUR) == runs
+    await site.cluster.advance(360)
+    assert await runs_within(site, 60) == 0
 
 
 async def test_a_frequent_job_is_checked_every_five_minutes(site):
@@ -95,11 +139,11 @@ async def test_a_frequent_job_is_checked_every_five_minutes(site):
 
 
 async def test_a_job_that_is_off_is_not_retried_and_runs_on_request(site):
-    setting = Setting(DAY)
+    setting = Setting(600)
     site.fails = lambda *_: True
     await start(site, every=setting.read)
     setting.value = None
-    await site.cluster.run_jobs(900)
+    await site.cluster.run_jobs(1200)
     assert await runs_within(site, HOUR) == 0
     await site.cluster.advance(5)
     assert (await site.show("a")).jobs[0].last_error is None
