@@ -4,20 +4,19 @@ import asyncio
 import contextlib
 import functools
 import inspect
-from collections.abc import Callable, Coroutine, Mapping, Sequence
-from contextvars import copy_context
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.frameworks.calls import call_store_function
 from shard_coordinator._support.user_code.callbacks import exit_as_error, is_async
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
-from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.backends import BATCH_MAX, Abilities, Comparison, UnsavableError
 from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
+from shard_coordinator.stored.function_contexts import await_in_own_context, call_in_own_context
 
 _BATCH_WRITERS: Final = 2
 
@@ -125,16 +124,14 @@ class Functions:
         """End the threads."""
         self._threads.close()
 
-    def _call(self, function: Callable[..., Any], *arguments: object) -> Coroutine[Any, Any, Any]:
-        """One task writes for many shards, so each call gets a copy of its context variables."""
-        call = functools.partial(function, *arguments)
-        return Stepped(self._run(call, is_plain=not is_async(function)), copy_context().run)
-
-    async def _run(self, call: Callable[[], Any], *, is_plain: bool) -> Any:
+    async def _call(self, function: Callable[..., Any], *arguments: object) -> Any:
         """Threads are reused, so a function can keep a connection per thread."""
+        call = functools.partial(function, *arguments)
         with exit_as_error():
-            if not is_plain:
-                return await call()
-            call = charged_as_caller(functools.partial(call_store_function, call))
-            result = await self._threads.run(call)
-            return await result if inspect.isawaitable(result) else result
+            if is_async(function):
+                result = call()
+            else:
+                call = functools.partial(call_store_function, call)
+                call = functools.partial(call_in_own_context, call)
+                result = await self._threads.run(charged_as_caller(call))
+            return await await_in_own_context(result) if inspect.isawaitable(result) else result

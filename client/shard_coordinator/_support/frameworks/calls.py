@@ -49,10 +49,14 @@ def call_job[T](function: Callable[[], T]) -> T:
 
 
 def call_store_function[T](function: Callable[[], T]) -> T:
-    """Like `call_with_own_state`, for a plain function of a `Stored` in a reused thread."""
+    """Call a plain function of a `Stored`, which keeps the clients of its reused thread."""
     for framework in loaded_frameworks():
         framework.before_store_call()
-    return call_with_own_state(function)
+    try:
+        return function()
+    finally:
+        for framework in loaded_frameworks():
+            framework.after_call()
 
 
 @contextlib.contextmanager
