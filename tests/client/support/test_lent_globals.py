@@ -100,3 +100,16 @@ def test_a_connection_that_the_caller_cannot_take_is_closed(closed, check_same_t
 
     assert in_threads(use) == [True] * 3
     assert (len(closed), "db" in g) == (own_count, not check_same_thread)
+
+
+def test_the_teardown_and_the_signals_come_once_for_the_caller():
+    app, events = flask.Flask("program"), []
+    app.teardown_appcontext(lambda _error: events.append(g.get("lock")))
+
+    def note_push(_app):
+        events.append("pushed")
+
+    with flask.appcontext_pushed.connected_to(note_push, app), app.test_request_context("/a"):
+        g.lock = "released"
+        assert in_threads(lambda _number: flask.request.path) == ["/a"] * 3
+    assert events == ["pushed", "released"]

@@ -15,7 +15,6 @@ import contextvars
 import functools
 import logging
 import sys
-from collections.abc import Callable
 from typing import Any, Final
 
 from shard_coordinator._support.frameworks.flask.extensions import (
@@ -24,7 +23,6 @@ from shard_coordinator._support.frameworks.flask.extensions import (
     holds_only_sessions,
     sessions_of,
 )
-from shard_coordinator._support.frameworks.flask.lent_globals import LentGlobals, own_connections
 from shard_coordinator._support.frameworks.flask.sessions import (
     can_have_sessions_on_loop,
     explain_session_timeout,
@@ -79,16 +77,6 @@ class OwnAppContext:
         for variable, value in self._variables.items():
             variable.set(value)
 
-    def call_with_lent_globals[T](self, function: Callable[[], T], lender: Any) -> T:
-        """Call the function with a `g` that is linked to `lender`, which no teardown may reach."""
-        own, lent = self._context.g, LentGlobals(lender)
-        self._context.g = lent
-        try:
-            return function()
-        finally:
-            vars(own).update(own_connections(lent, lender))
-            self._context.g = own
-
     def explain(self, error: BaseException) -> None:
         """Add the remedy to an error that another shard's session may have caused."""
         explain_session_timeout(current_app(), error)
@@ -108,19 +96,6 @@ class OwnAppContext:
             if self._sessions is not None:  # Flask skips the other functions
                 inside.run(self._sessions.close)
         report_unsaved_changes(self._outer_session)
-
-
-def call_for_caller[T](function: Callable[[], T]) -> T:
-    """Call a function in a context of its own. Its caller waits, and may commit for it."""
-    lender = sys.modules["flask"].g._get_current_object()  # noqa: SLF001 - documented
-    context = OwnAppContext(borrows=False)
-    try:
-        result = context.call_with_lent_globals(function, lender)
-    except BaseException as error:
-        context.close(error)
-        raise
-    context.close()
-    return result
 
 
 def context_for_async_run(run_count: int) -> OwnAppContext | None:

@@ -8,8 +8,8 @@ This `g` therefore passes reads and writes on to the caller's. But a function th
 without having looked at it reads back its own value, because it has not built on the shared one.
 
 A function also keeps a connection that it has opened, so that its commit reaches that connection.
-The caller gets it too, unless the caller has another, or only this thread can use it. The teardown
-of the function's context closes those that the caller does not get.
+The caller gets it too, unless the caller has another, or only this thread can use it. Those that
+the caller does not get are torn down when the function returns.
 """
 
 import contextlib

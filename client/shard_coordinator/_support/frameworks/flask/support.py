@@ -6,11 +6,11 @@ from typing import Final, override
 
 from shard_coordinator._support.frameworks.flask.context import (
     OwnAppContext,
-    call_for_caller,
     context_for_async_run,
     current_app,
 )
 from shard_coordinator._support.frameworks.flask.extensions import sessions_of
+from shard_coordinator._support.frameworks.flask.lent_context import call_for_caller
 from shard_coordinator._support.frameworks.flask.sessions import (
     ShardSession,
     free_last_connection,

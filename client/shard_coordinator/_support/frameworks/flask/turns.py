@@ -139,7 +139,7 @@ def lend_session(sessions: Sessions, call_in_context: Caller) -> Iterator[Caller
             finally:
                 turn.end()
                 if is_attached and sessions.existing() is session:
-                    sessions.detach()  # or the context's teardown would close it
+                    sessions.detach()  # or the end of the call would close it
 
         return call_in_context(call_in_turn)
 
