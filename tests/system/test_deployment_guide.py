@@ -1,4 +1,4 @@
-"""Runs the commands in docs/deployment.md, docs/backup.md and docs/upgrade.md on real nodes.
+"""Runs the commands in docs/deployment.md, docs/backup.md and CHANGELOG.md on real nodes.
 
 `documented_script` returns the first bash block of a page's section that contains a given text. A
 *backup* is a file with the state of all namespaces. `shard-coordinator init` writes a cluster's
@@ -180,7 +180,7 @@ async def test_documented_certificates_and_tokens_secure_a_node(tmp_path: Path) 
 
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="needs the openssl command")
 async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_valid(tmp_path):
-    """Strict TLS clients reject a CA without that extension. docs/upgrade.md has the repair."""
+    """Strict TLS clients reject a CA without that extension. The changelog has the repair."""
     key = "-newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout api-ca.key"
     await run_script(
         f"openssl req -x509 {key} -subj '/CN=coordinator api' -out api-ca.pem", tmp_path
@@ -188,10 +188,10 @@ async def test_a_ca_without_key_usage_is_repaired_and_its_certificates_stay_vali
     authority.issue(tmp_path / "api-ca.pem", tmp_path / "api.pem", ["a"], authority.SERVER, days=1)
     verify = "openssl verify -x509_strict -CAfile api-ca.pem api.pem"
     assert "key usage" in await run_script(f"! {verify} 2>&1", tmp_path)
-    await run_script(
-        documented_script("upgrade.md", "From earlier versions", containing="-new -key api-ca.key"),
-        tmp_path,
+    repair = documented_script(
+        "../CHANGELOG.md", "What an upgrade does not repair", containing="-new -key api-ca.key"
     )
+    await run_script(repair, tmp_path)
     assert await run_script(verify, tmp_path) == "api.pem: OK\n"
 
 
