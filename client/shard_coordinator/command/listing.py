@@ -129,6 +129,8 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
     if number := find_marked(printed):
         _log.warning("listed_key_skipped hint=line %d of --shards-from %s", number, MARK_PROBLEM)
     lines = [line for line in map(str.rstrip, printed) if line]
+    if len(lines) > 1 and all(line.startswith("\t") for line in lines):
+        lines = [line.lstrip() for line in lines]  # an indented list, and not one of empty keys
     with_key = [line.lstrip() for line in lines if line.partition("\t")[0].strip()]
     if with_key and (decoration := _find_decoration(with_key, shell_command)):
         raise ValueError(

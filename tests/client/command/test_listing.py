@@ -20,6 +20,7 @@ QUERY = 'mysql -e "SELECT t.id FROM tenants t"'
         (b"  \t2\r\na\t1\r\n\t\r\n", {None: "2", "a": "1"}),
         (b"\tid\n\t--\na\n", {None: "--", "a": None}),
         ("\t2\n".encode("utf-8-sig"), {None: "2"}),
+        (b"\ta\n\t\tb\t2\n\n", {"a": None, "b": "2"}),
         ("é\r\n".encode("utf-16"), {"é": None}),
     ],
 )
