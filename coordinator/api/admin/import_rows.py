@@ -1,23 +1,18 @@
-"""Completes the rows of an import, in which an omitted field changes nothing.
+"""Adds to the rows of an import or a restore what must stay of the present pins and parks.
 
-The command replaces a pin or a park as a whole, as a restore needs. So the leader fills in what a
-row omits from the present pin or park.
+Their commands replace a pin or a park as a whole. But a field that an import omits changes nothing,
+and a park's reason is newer than that in a backup.
 """
 
 from dataclasses import replace
 
-from coordinator.api.http.problems import ApiError
 from coordinator.core.commands import ImportedShard
-from coordinator.core.model.shard import Fate, Shard
+from coordinator.core.model.shard import Fate
 from coordinator.core.state.namespace import NamespaceState
 
 
 def complete_row(namespace: NamespaceState, row: ImportedShard, at_ms: int) -> ImportedShard:
-    """Add the reason and expiries that stay. Raises `invalid` for a detail without its subject."""
-    if row.pin is None and (row.pin_note or row.pin_until_ms is not None):
-        raise ApiError("invalid", f"shard {row.key!r} has a pin's reason or expiry; also set `pin`")
-    if row.park_note is None and row.park_until_ms is not None:
-        raise ApiError("invalid", f"shard {row.key!r} has a park's expiry; also set `parked`")
+    """Add the reason and expiries that an import omits."""
     shard = namespace.shards.get(row.key) if row.pin or row.park_note is not None else None
     if shard is None:
         return row
@@ -36,6 +31,9 @@ def has_expired(until_ms: int | None, at_ms: int) -> bool:
     return until_ms is not None and until_ms <= at_ms
 
 
-def is_parked_by_operator(shard: Shard) -> bool:
-    """Whether the shard has a park whose reason an import cannot replace."""
-    return shard.fate is Fate.PARKED and not shard.is_auto_parked
+def keep_park_reason(namespace: NamespaceState, row: ImportedShard) -> ImportedShard:
+    """Give a restored park the reason of the operator's park that the shard has now."""
+    shard = None if row.park_note is None else namespace.shards.get(row.key)
+    if shard is None or shard.fate is not Fate.PARKED or shard.is_auto_parked:
+        return row
+    return replace(row, park_note=shard.note)

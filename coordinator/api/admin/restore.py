@@ -10,7 +10,7 @@ from typing import Any, Final
 import msgspec
 from aiohttp import web
 
-from coordinator.api.admin.import_rows import complete_row, has_expired, is_parked_by_operator
+from coordinator.api.admin.import_rows import complete_row, has_expired, keep_park_reason
 from coordinator.api.admin.leader_state import leader_view
 from coordinator.api.admin.namespaces import check_policy, check_size
 from coordinator.api.admin.route_table import RouteTable
@@ -165,9 +165,10 @@ async def restore_records(ctx: RequestContext[SavedRecords]) -> web.Response:
     """Add the `records` of a backup page to a namespace."""
     body = ctx.body
     drains = msgspec.convert(body.drains, tuple[Drain, ...], from_attributes=True)
+    rows = _imported(body.shards, is_restore=True)
     command = RestoreRecords(
         **origin_fields(ctx),
-        shards=_imported(body.shards, is_restore=True),
+        shards=tuple(keep_park_reason(ctx.namespace, row) for row in rows),
         drains=tuple(replace(drain, is_restored=True) for drain in drains),
         cordons=msgspec.convert(body.cordons, tuple[Cordon, ...], from_attributes=True),
         jobs=tuple(progress.keyed_record() for progress in body.jobs),
@@ -291,15 +292,13 @@ def _is_only_wake(row: ShardRecord) -> bool:
 
 def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
     namespace, rows = ctx.namespace, {row.key: row for row in ctx.body.shards}
-    created = preferred = owned_elsewhere = expired_parks = kept_park_reasons = 0
+    created = preferred = owned_elsewhere = expired_parks = 0
     at_ms = ctx.app.clock.wall_ms()
     for key, row in rows.items():
         shard = namespace.shards.get(key)
         created += shard is None and not _is_only_wake(row)
         is_parked = row.parked is not None and not has_expired(row.parked_until_ms, at_ms)
         expired_parks += row.parked is not None and not is_parked
-        if is_parked and row.parked and shard is not None and is_parked_by_operator(shard):
-            kept_park_reasons += row.parked != shard.note
         if row.executor is None or is_parked:
             continue
         if shard is None or takes_preference(shard):
@@ -317,7 +316,6 @@ def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
             bool(row.pin) and has_expired(row.pin_until_ms, at_ms) for row in rows.values()
         ),
         expired_parks=expired_parks,
-        kept_park_reasons=kept_park_reasons,
     )
 
 

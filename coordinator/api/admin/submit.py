@@ -16,6 +16,7 @@ from coordinator.core.commands import (
     Applied,
     Command,
     Entry,
+    ImportShards,
     Once,
     Outcome,
     ParkShard,
@@ -119,7 +120,7 @@ async def submit_command(
             msgspec.structs.replace(result, **await preview()) if preview else result
         )
     else:
-        if isinstance(command, ParkShard) or getattr(command, "until_ms", None) is not None:
+        if _has_details(command):
             await ctx.app.store.use_format_if_readable(ACTION_DETAILS_FORMAT)
         outcome = await (execute or ctx.app.store.execute)(entry)
         pending = respond(require_applied(command, outcome))
@@ -131,6 +132,13 @@ async def submit_command(
             raise
     response.headers.update(headers)
     return response
+
+
+def _has_details(command: Command) -> bool:
+    """Whether the command has a park or an expiry, which only newer formats record in full."""
+    if isinstance(command, ImportShards):
+        return any(row.park_note is not None for row in command.shards)
+    return isinstance(command, ParkShard) or getattr(command, "until_ms", None) is not None
 
 
 def respond_dry_run(ctx: RequestContext[Any], would: str, resource: str) -> web.Response:

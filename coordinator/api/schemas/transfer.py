@@ -24,7 +24,10 @@ _BATCH: Final = Meta(max_length=RECORDS_MAX)
 class ShardRecord(
     Struct, frozen=True, kw_only=True, forbid_unknown_fields=True, omit_defaults=True
 ):
-    """A shard in a backup, export or import. An omitted field changes nothing."""
+    """A shard in a backup, export or import. An omitted field changes nothing.
+
+    A reason or an expiry has no effect without its `pin` or `parked`.
+    """
 
     key: ShardKey  #: Shard key.
     executor: ExecutorName | None = None  #: The owner; on input, a preference if it has none.
@@ -150,4 +153,3 @@ class ImportResponse(Struct, frozen=True, kw_only=True):
     pinned: dict[str, PinnedTotal] = {}
     """In a preview with ceilings, the totals by pin target, including the earlier batches."""
     expired_parks: int = 0  #: Number of parks that are skipped because they have expired.
-    kept_park_reasons: int = 0  #: Number of existing parks that keep a different reason.

@@ -125,7 +125,7 @@ async def test_an_expired_pin_is_not_reported_as_imported(shardctl, tmp_path):
     assert result.warnings == ["warning: skipping 1 expired pin"]
 
 
-async def test_parks_that_are_not_applied_as_written_are_reported(shardctl, tmp_path):
+async def test_an_expired_park_is_reported_and_a_new_reason_is_applied(shardctl, tmp_path):
     file = tmp_path / "parks.csv"
     file.write_text("key,parked,park_reason\nb,true,repair\nc,true,repair\nd,true,repair\n")
     await shardctl(f"shard import {file}")
@@ -135,9 +135,8 @@ async def test_parks_that_are_not_applied_as_written_are_reported(shardctl, tmp_
     )
     result = await shardctl(f"shard import {file}")
     assert "1 new, 1 with a preferred owner, 0 pinned, 3 parked" in result.err
-    expired, kept = result.warnings
-    assert expired == "warning: skipping 1 expired park"
-    assert "ignoring the park_reason of 1 shard" in kept
+    assert result.warnings == ["warning: skipping 1 expired park"]
+    assert "unpaid" in (await shardctl("shard show b")).out
 
 
 @pytest.mark.parametrize("encode", [bytes, gzip.compress], ids=["plain", "gzip"])

@@ -33,7 +33,6 @@ class ImportReport(Struct, frozen=True):
     room: int  # how many new shards `max_shards` allowed before the import
     expired_pins: int = 0  # pins that were skipped
     expired_parks: int = 0  # parks that were skipped
-    kept_park_reasons: int = 0  # shards that were already parked, and keep that park's reason
 
 
 class Progress(Struct, frozen=True):

@@ -53,19 +53,19 @@ def parse_shards(text: str, name: str) -> tuple[list[ShardRecord], list[str]]:
     is_json = re.match(r"\s*((#|//|```).*\n\s*)?(\{|\[\s*[{\]]|$)", text)
     records: dict[str, ShardRecord] = {}
     unknown: set[str] = set()
-    ignored: dict[str, str] = {}  # by column, its first place
+    ignored: dict[tuple[str, str], str] = {}  # by column and flag, the first place
     for place, fields in _json_rows(text, name) if is_json else _csv_rows(text, name, notes):
         try:
             record = _record(fields)
-            for column in _unused_details(fields, record):
-                ignored.setdefault(column, place)
+            for detail in _unused_details(fields, record):
+                ignored.setdefault(detail, place)
         except ValueError as error:
             raise BadFile(f"{name}, {place}: {error}") from None
         if records.setdefault(record.key, record) is not record:
             raise BadFile(f"{name}, {place}: the key {record.key!r:.60} appears twice; keep one")
         unknown.update(fields.keys() - COLUMNS)
-    for column, place in ignored.items():
-        notes.append(f"ignored {column} beside false, first in {place}")
+    for (column, flag), place in ignored.items():
+        notes.append(f"ignored {column} where {flag} is not true, first in {place}")
     if unknown:
         notes.append(f"ignored the unknown columns {', '.join(sorted(unknown))}")
     if not records:
@@ -78,10 +78,10 @@ def _csv_rows(text: str, name: str, notes: list[str]) -> Iterator[tuple[str, _Fi
     notes += sheet.notes
     for row in sheet.rows:
         fields: dict[str, Any] = {column: sheet.text(row, column) for column in sheet.columns}
-        for column in COLUMNS[1:]:
+        for column in fields.keys() & COLUMNS[1:]:
             if column not in _REASONS and sheet.cell(row, column).strip() in _MISSING:
                 fields[column] = None
-        if fields["load"] is not None:
+        if fields.get("load") is not None:
             fields["load"] = sheet.number(row, "load")
         yield f"row {row.number}", fields
 
@@ -123,7 +123,7 @@ def _record(fields: _Fields) -> ShardRecord:
         executor=executor,
         load=_load(fields.get("load")),
         pin=pin,
-        pin_reason="" if pin is None else _text(fields, "pin_reason"),
+        pin_reason=_text(fields, "pin_reason"),
         pin_until_ms=_time_ms(fields, "pinned_until"),
         parked=_text(fields, "park_reason") if is_parked else None,
         parked_until_ms=parked_until_ms if is_parked else None,
@@ -131,18 +131,22 @@ def _record(fields: _Fields) -> ShardRecord:
     )
 
 
-def _unused_details(fields: _Fields, record: ShardRecord) -> Iterator[str]:
-    """Yield the filled columns of a pin or park that the row denies. Raises if it says neither."""
+def _unused_details(fields: _Fields, record: ShardRecord) -> Iterator[tuple[str, str]]:
+    """Yield each filled column of a pin or park that the row does not set, with its flag.
+
+    An operator who clears the flag in an export often leaves its reason. A row without the flag's
+    column, however, most likely means to pin or park, so that raises ValueError.
+    """
     for flag, is_set in (("pinned", bool(record.pin)), ("parked", record.parked is not None)):
         for column in () if is_set else _DETAILS[flag]:
             if _text(fields, column).strip() in _MISSING:
                 continue
-            if _flag(fields, flag) is None:
+            if flag not in fields:
                 raise ValueError(
                     f"{record.key!r:.60} has a {column}, but is not {flag}: set {flag} to true,"
                     f" or leave {column} empty"
                 )
-            yield column
+            yield column, flag
 
 
 def _text(fields: _Fields, column: str) -> str:

@@ -196,11 +196,11 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
     pin_reason    The reason for the pin.
     pinned_until  The pin's expiry.
     parked        true parks the shard. An import never unparks one.
-    park_reason   The reason for the park. An existing park keeps its own.
+    park_reason   The reason for the park.
     parked_until  The park's expiry. A park that has expired is skipped.
     asleep_until  When the key must run. Alone, it creates no shard.
 
-    A reason or an expiry needs its pin or park in the same row.
+    A reason or an expiry needs the column of its pin or park.
 
     A CSV file may be as spreadsheets write it: separated by commas, semicolons, tabs or |, in UTF-8
     or UTF-16, with title rows, and with local number formats that can be read in only one way.
@@ -231,11 +231,6 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
         print_status(f"warning: skipping {counted(report.expired_pins, 'expired pin')}")
     if report.expired_parks:
         print_status(f"warning: skipping {counted(report.expired_parks, 'expired park')}")
-    if report.kept_park_reasons:
-        print_status(
-            f"warning: ignoring the park_reason of {counted(report.kept_park_reasons, 'shard')}"
-            " that an operator has already parked for another reason"
-        )
     if report.owned_elsewhere:
         print_status(f"warning: {report.owned_elsewhere} already run elsewhere and stay there")
     if report.absent_executors:

@@ -88,6 +88,7 @@ LATER_MS = 4_000_000_000_000
     [
         ({"parked": ""}, {}),
         ({"parked": "repair"}, {}),
+        ({"parked": "unpaid"}, {"parked": "unpaid"}),
         ({"parked": "", "parked_until_ms": LATER_MS + 1}, {"parked_until_ms": LATER_MS + 1}),
         ({"pin": "e1"}, {}),
         ({"pin": "e2"}, {"pin": "e2"}),
@@ -110,9 +111,19 @@ async def test_an_omitted_reason_or_expiry_changes_nothing(given, changed):
 @pytest.mark.parametrize(
     "fields", [{"pin_reason": "cache"}, {"pin_until_ms": LATER_MS}, {"parked_until_ms": LATER_MS}]
 )
-async def test_a_reason_or_expiry_without_its_pin_or_park_is_refused(fields):
+async def test_an_exported_record_whose_pin_or_park_was_removed_is_imported(fields):
     async with LocalCluster() as cluster:
         operator = cluster.operator()
-        with pytest.raises(errors.Invalid, match=r"shard 'b' has a .* also set"):
-            await operator.import_shards(NAMESPACE, [ShardRecord("a"), ShardRecord("b", **fields)])
-        assert await operator.export_shards(NAMESPACE) == []
+        await operator.import_shards(NAMESPACE, [ShardRecord("a", **fields)])
+        [record] = await operator.export_shards(NAMESPACE)
+        assert (record.key, record.pin, record.parked) == ("a", None, None)
+
+
+async def test_a_restore_keeps_the_newer_reason_of_a_park(tmp_path):
+    async with LocalCluster() as cluster:
+        operator = cluster.operator()
+        await operator.drain_shard(NAMESPACE, "a", reason="repair", create=True)
+        await operator.save_backup(tmp_path / "backup")
+        await operator.drain_shard(NAMESPACE, "a", reason="legal hold")
+        await operator.restore_backup(tmp_path / "backup")
+        assert (await operator.shard(NAMESPACE, "a")).parked == "legal hold"

@@ -84,7 +84,7 @@ def test_every_form_of_the_same_list_gives_the_same_records(data):
         ("key,pinned\na,yes\n", "row 2: .* needs an executor"),
         ("key,executor,pinned\na,e1,maybe\n", "row 2: pinned must be true or false"),
         ("key,park_reason\na,\nb,unpaid\n", "row 3: 'b' has a park_reason, but is not parked"),
-        ("key,parked,parked_until\na,,2099-01-31T12:00Z\n", "row 2: .* set parked to true"),
+        ("key,parked_until\na,2099-01-31T12:00Z\n", "row 2: .* set parked to true"),
         ("key,executor,pin_reason\na,e1,cache\n", "row 2: .* set pinned to true"),
         ('{"key": "a", "pinned_until": "2099-01-31T12:00Z"}', "line 1: .* is not pinned"),
         ("key,executor\na,my host\n", "row 2: .* not an executor name"),
@@ -112,10 +112,23 @@ def test_skipped_rows_and_columns_are_reported():
     assert notes == ["skipped the total in row 4", "ignored the unknown columns exector"]
 
 
-def test_details_beside_false_are_reported_once():
-    records, notes = parse_with_notes("key,parked,park_reason\na,true,x\nb,false,paid\nc,no,paid\n")
+@pytest.mark.parametrize("cell", ["false", ""])
+def test_the_details_of_a_cleared_park_are_reported_once(cell):
+    records, notes = parse_with_notes(f"key,parked,park_reason\na,true,x\nb,{cell},y\nc,{cell},z\n")
     assert [record.parked for record in records] == ["x", None, None]
-    assert notes == ["ignored park_reason beside false, first in row 3"]
+    assert notes == ["ignored park_reason where parked is not true, first in row 3"]
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "key,executor,pinned,pin_reason,pinned_until\na,e1,,cache,2099-01-31T12:00Z\n",
+        '{"key": "a", "pinned": null, "pin_reason": "cache", "pinned_until": "2099-01-31T12:00Z"}',
+    ],
+)
+def test_an_export_whose_pin_was_cleared_is_read(text):
+    [record], notes = parse_with_notes(text)
+    assert (record.pin, len(notes)) == (None, 2)
 
 
 @pytest.mark.parametrize("null", ["", " ", "NULL", "\\N", "-", "#N/A"])
