@@ -26,8 +26,8 @@ _log: Final = logging.getLogger("shard_coordinator.router")
 _REFRESH_S: Final = 120.0  # a key stays valid for ten minutes after it has got a successor
 _GAP_S: Final = 0.25  # between requests, however many owners refuse the tickets
 _DENIED_GAP_S: Final = 5.0  # nodes throttle an address with many bad tokens
-_RETRY_MAX_S: Final = 10.0
-_TIMEOUT_S: Final = 2.0
+_RETRY_MAX_S: Final = 10.0  # a call that lacks the keys ends this wait at once
+_TIMEOUT_S: Final = 2.0  # short, because `Router.ready` waits for the first request
 
 
 class CallKeys:

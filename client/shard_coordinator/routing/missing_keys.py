@@ -1,8 +1,10 @@
 """Creates the shards of keys that a fallback fleet has routed by hashing.
 
 With a fallback fleet every key has an owner, so no call sends the lookup that creates its shard.
-The hashed owner's rejection starts that lookup instead. No call waits for it, because the hashed
-owner may be a process that uses no coordinator, and that takes the request after its restart.
+The hashed owner's rejection starts that lookup instead, and the call goes on trying that owner.
+
+That owner must be an executor. Any other is a process that uses no coordinator, and that takes the
+request after its restart. A shard would make some executor run the key beside that process.
 """
 
 import asyncio
@@ -16,7 +18,7 @@ from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.routing.lookups import KEYS_MAX
 from shard_coordinator.routing.table import LOOKED_UP_MAX, RoutingTable
 
-_TIMEOUT_S: Final = 1.0
+_TIMEOUT_S: Final = 1.0  # later keys wait for a lookup, and its own keys return if it fails
 
 
 class MissingKeys:
@@ -31,12 +33,16 @@ class MissingKeys:
         self._task: asyncio.Task[None] | None = None
 
     def create(self, keys: Iterable[str]) -> None:
-        """Begin to create the shards, unless the namespace has no executors yet."""
-        if not self._table.executors() or len(self._keys) >= LOOKED_UP_MAX:
+        """Begin to create the shards of the keys whose hashed owner is an executor."""
+        if len(self._keys) >= LOOKED_UP_MAX:
             return
-        self._keys.update(dict.fromkeys(filter(is_valid_key, keys)))
-        if self._task is None or self._task.done():
+        self._keys.update(dict.fromkeys(filter(self._is_for_executor, keys)))
+        if self._keys and (self._task is None or self._task.done()):
             self._task = asyncio.create_task(self._run(), context=shared_context())
+
+    def _is_for_executor(self, key: str) -> bool:
+        owner = self._table.owner(key) if is_valid_key(key) else None
+        return owner is not None and owner.executor in self._table.executors()
 
     async def close(self) -> None:
         """Cancel the lookup in progress."""

@@ -4,6 +4,7 @@
 """
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -187,16 +188,30 @@ async def test_a_key_that_is_routed_by_hashing_is_created(cluster, fleet, send, 
     assert cluster.owners().keys() == keys.keys()
 
 
-async def test_a_process_without_a_coordinator_may_restart_and_gets_no_shard(cluster):
-    async def send(_owner):
+@pytest.mark.parametrize("has_canary", [False, True])
+async def test_a_process_without_a_coordinator_may_restart_and_gets_no_shard(cluster, has_canary):
+    async def send(owner):
+        assert owner.executor == "old"
         if cluster.now() < back_at:
             raise Misdirected("connection refused")
 
-    async with cluster.router(fallback_fleet={"old": "old"}) as router:
+    async def note(shard):
+        started.add(shard.key)
+
+    started = set()
+    async with contextlib.AsyncExitStack() as stack:
+        if has_canary:
+            canary = cluster.executor("canary", keys=["c"], on_start=note, on_stop=note)
+            await stack.enter_async_context(canary)
+            await cluster.until(lambda: started)
+        router = cluster.router(fallback_fleet={"canary": "canary", "old": "old"})
+        await stack.enter_async_context(router)
         await router.ready()
+        key = next(key for key in "uvwxyz" if router.owner(key).executor == "old")
         back_at = cluster.now() + 2
-        await router.call("x", send, timeout_s=3)
-    assert [shard async for shard in cluster.operator().shards(cluster.namespace)] == []
+        await router.call(key, send, timeout_s=3)
+        shards = {shard.key async for shard in cluster.operator().shards(cluster.namespace)}
+    assert shards == started == ({"c"} if has_canary else set())
 
 
 async def test_a_frozen_router_follows_the_tests_move():
