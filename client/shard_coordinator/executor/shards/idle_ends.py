@@ -7,6 +7,11 @@ between its report and its release. A crash or a lost lease confirms nothing.
 
 A wake is computed from the shard's state, so with wakes the stop must also be clean. Without them
 the stop changes nothing, and the confirmation waits for it only to share the release's request.
+
+A program whose every stop is unclean would then restart each of its keys for ever. So only a key's
+first unclean end on this executor starts it again at once. That run has read what was saved, and
+its answer counts. If its code or its save has failed, the answer may still lack saved work, so the
+key also wakes after a delay that doubles.
 """
 
 import asyncio
@@ -25,6 +30,9 @@ _log: Final = logging.getLogger("shard_coordinator.assignments")
 
 _LOG_S: Final = 60.0
 _STOP_WAIT_S: Final = 1.0
+_RETRY_MIN_S: Final = 60.0
+_DOUBLINGS_MAX: Final = 10  # about 17 hours
+_UNCLEAN_KEYS_MAX: Final = 65_536  # a key that is forgotten starts once more
 
 
 class _Answer(NamedTuple):
@@ -47,6 +55,7 @@ class IdleEnds:
         self._confirm: Final = confirm
         self._reported_at: Final[dict[Shard, float]] = {}
         self._answers: Final[dict[Shard, _Answer]] = {}
+        self._unclean_ends: Final[dict[str, int]] = {}  # how many in a row, by key
         self._unclean_log: Final = LogThrottle(_LOG_S)
 
     def note_report(self, shards: Iterable[Shard]) -> None:
@@ -72,7 +81,7 @@ class IdleEnds:
             self._answers[shard] = _Answer(wake_at, self.wakes.used_ms(shard))
             self.on_end(shard)
             if not wake_at:
-                confirm = partial(self.note_stop, shard, is_clean=False)
+                confirm = partial(self.note_stop, shard, is_clean=False, has_failed=False)
                 asyncio.get_running_loop().call_later(_STOP_WAIT_S, confirm)
 
     def note_state_closing(self, shard: Shard) -> None:
@@ -81,19 +90,33 @@ class IdleEnds:
             sources = [source for source in answer.wake_at if source.reads_state]
             answer.wake_at.update({source: self._wake_at(shard, source) for source in sources})
 
-    def note_stop(self, shard: Shard, *, is_clean: bool) -> None:
+    def note_stop(self, shard: Shard, *, is_clean: bool, has_failed: bool) -> None:
         """Confirm the end of a shard that has stopped, if it is final."""
         self._reported_at.pop(shard, None)
         self.unused.pop(shard, None)
         if (answer := self._answers.pop(shard, None)) is None:
             return
+        count = self._unclean_ends.pop(shard.key, 0)
+        wake_at = min(answer.wake_at.values(), default=None)
         if shard.is_finished:
             self._confirm(ConfirmedEnd(shard.key, shard.epoch, math.inf))
-        elif is_clean or not answer.wake_at:
-            wake_at = min(answer.wake_at.values(), default=None)
+        elif is_clean or wake_at is None:
             self._confirm(ConfirmedEnd(shard.key, shard.epoch, wake_at, answer.used_ms))
-        elif self._unclean_log.allows(self._clock()):
-            hint = "its stop was not clean, so it runs again at once"
+        elif not count or shard.last_stop_was_clean:
+            self._note_unclean(shard, 1, "at once")
+        else:
+            if has_failed:
+                delay_s = _RETRY_MIN_S * 2 ** min(count - 1, _DOUBLINGS_MAX)
+                wake_at = min(wake_at, self._clock() + delay_s)
+                self._note_unclean(shard, count + 1, f"within {delay_s:g} s")
+            self._confirm(ConfirmedEnd(shard.key, shard.epoch, wake_at, answer.used_ms))
+
+    def _note_unclean(self, shard: Shard, count: int, when: str) -> None:
+        self._unclean_ends[shard.key] = count
+        if len(self._unclean_ends) > _UNCLEAN_KEYS_MAX:
+            del self._unclean_ends[next(iter(self._unclean_ends))]
+        if self._unclean_log.allows(self._clock()):
+            hint = f"its stop was not clean, so it runs again {when}"
             _log.warning("shard_cannot_sleep shard=%r hint=%s", shard.key, hint)
 
     def _wake_at(self, shard: Shard, source: WakeSource) -> float:

@@ -86,7 +86,7 @@ class ShardRun:
         self._clock: Final = handle.activity.clock
         self._run: Run | None = None  # the last one that has started
         self._state_run: Run | None = None  # likewise
-        self._has_run_failed = False  # one of those has
+        self.has_run_failed = False  # one of those has
         self._scopes: list[Scope[Any]] = []  # of those, and of earlier runs that have survivors
         self.is_task_finished = False  # it has called `finish`, and no request has come since
         self._is_kept_by_pin = False
@@ -175,7 +175,7 @@ class ShardRun:
         self._scopes = [one for one in self._scopes if one in current or one.has_survivors]
         self._scopes.append(run.scope)
         await run.start(lambda error: self._run_ended(run, error))
-        self._started_at, self._has_run_failed = self._clock(), False
+        self._started_at, self.has_run_failed = self._clock(), False
 
     async def _stop_task_of_failed_state(self) -> None:
         if self.stage is Stage.STOPPING:  # `stop` ends the task, and reports its error
@@ -209,7 +209,7 @@ class ShardRun:
 
     def _run_ended(self, run: Run, error: BaseException | None) -> None:
         shard = self.handle
-        self._has_run_failed |= error is not None
+        self.has_run_failed |= error is not None
         if self.stage is Stage.STOPPING:
             if error is not None:
                 _log.info("run_failed_during_stop shard=%r error=%r", self.key, error_text(error))
@@ -368,7 +368,7 @@ class ShardRun:
     def why_unclean(self) -> str:
         """Say why the stop that has just returned may leave the next owner something to recover."""
         return self.handle.activity.stop_record.why_unclean(
-            has_failed=self._has_run_failed,
+            has_failed=self.has_run_failed,
             has_survivors=any(scope.has_survivors for scope in self._scopes),
             has_lease=self.handle.may_save(),
         )

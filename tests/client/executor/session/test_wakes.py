@@ -1,16 +1,18 @@
 """A key that has ended as idle starts at or after the time that `wake_in` gives."""
 
 import asyncio
+import contextlib
 import math
 import random
 import threading
 from datetime import timedelta
 from decimal import Decimal
+from itertools import pairwise
 
 import pytest
 
 from coordinator.api.handlers import heartbeat_response
-from shard_coordinator import Executor, NotFound, blocking
+from shard_coordinator import Executor, Misdirected, NotFound, blocking
 from shard_coordinator.testing import LocalCluster, private_node
 from tests.client.executor.session.outbox_service import IDLE_S, outbox_service
 
@@ -158,6 +160,38 @@ async def test_no_fault_loses_a_wake(scene):
     async with outbox_service(wakes=True) as service:
         await scene(service)
         await service.expect_all_sent()
+
+
+async def test_a_key_whose_every_stop_is_unclean_starts_once_more_and_then_sleeps():
+    async def refuse_block(shard, _state):
+        with contextlib.suppress(Misdirected), shard.in_use():
+            pass
+
+    async with outbox_service(wakes=True) as service:
+        service.clean_up = refuse_block
+        await service.post("k", in_s=DUE_S)
+        await service.expect_all_sent()
+        assert service.starts == [("k", False)] * 4
+
+
+async def test_a_key_whose_stops_fail_starts_ever_less_often():
+    starts = []
+
+    async def start(_shard):
+        starts.append(cluster.time())
+
+    async def fail_to_save(_shard):
+        raise OSError("the database is down")
+
+    async with LocalCluster() as cluster, cluster.router() as router:
+        worker = cluster.executor("a", on_start=start, on_stop=fail_to_save, idle_timeout_s=2)
+        worker.wake_in(lambda _shard: None)
+        async with worker:
+            await router.lookup("k")
+            await cluster.until(lambda: len(starts) == 2)
+            for _ in range(3):
+                await cluster.advance_to_wake()
+    assert [round((later - at) / 60) for at, later in pairwise(starts)] == [0, 1, 2, 4]
 
 
 @pytest.mark.long
