@@ -15,14 +15,16 @@ from msgspec.structs import replace
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.wire.requests import RecentRequests, RequestsReport, RequestTotals
 
-GENERATION_S: Final = 40.0
-LISTED_MAX: Final = 10  # of the slowest shards, and as many of the most failing
-METHODS_MAX: Final = 31
-OTHER_METHOD: Final = "other"  # stands for those beyond that limit
+_GENERATION_S: Final = 40.0  # figures then cover a minute on average, and no error lasts for two
+# The nodes reject a heartbeat with more than 20 shards, 32 methods, or a longer name of a method.
+_LISTED_MAX: Final = 10  # of the slowest shards, and as many of the most failing
+_METHODS_MAX: Final = 31
+_OTHER_METHOD: Final = "other"  # stands for those beyond that limit
 _METHOD_CHARS_MAX: Final = 128
 _ERROR_CHARS_MAX: Final = 4096  # more than `redacted` reads
-_SHARDS_PER_S: Final = 1_000  # reading them for reports then takes about 0.2 % of the time
-_REUSE_MAX_S: Final = 10.0
+# A report reads all shards, so it is reused for longer the more there are.
+_SHARDS_PER_S: Final = 1_000  # reading them then takes about 0.2 % of the time
+_REUSE_MAX_S: Final = 10.0  # far less than a generation, so that no old figure looks current
 
 
 class _Counts:
@@ -88,9 +90,9 @@ class RequestCounts:
         return self._newer.setdefault(key, _Counts())
 
     def _add_method(self, method: str) -> _Counts:
-        has_room = len(self._methods) < METHODS_MAX and len(method) <= _METHOD_CHARS_MAX
+        has_room = len(self._methods) < _METHODS_MAX and len(method) <= _METHOD_CHARS_MAX
         is_listed = has_room and method and method.isprintable()
-        return self._methods.setdefault(method if is_listed else OTHER_METHOD, _Counts())
+        return self._methods.setdefault(method if is_listed else _OTHER_METHOD, _Counts())
 
     def report(self) -> RequestsReport | None:
         """Describe the requests, and list only shards that are held. None before the first request.
@@ -112,11 +114,11 @@ class RequestCounts:
         return replace(self._recent, methods=methods)
 
     def _end_generation(self, now: float) -> None:
-        if now - self._newer_since < GENERATION_S:
+        if now - self._newer_since < _GENERATION_S:
             return
         self._older, self._older_since = self._newer, self._newer_since
         self._newer, self._newer_since = {}, now
-        if now - self._older_since > 2 * GENERATION_S:  # the process was frozen
+        if now - self._older_since > 2 * _GENERATION_S:  # the process was frozen
             self._older, self._older_since = {}, now
 
     def _read_recent(self, now: float) -> RequestsReport:
@@ -129,7 +131,7 @@ class RequestCounts:
             key
             for figures in (means, errors)
             for key in heapq.nlargest(
-                LISTED_MAX, filter(self._is_held, figures), figures.__getitem__
+                _LISTED_MAX, filter(self._is_held, figures), figures.__getitem__
             )
         ]
         return RequestsReport(
