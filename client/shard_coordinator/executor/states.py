@@ -156,7 +156,7 @@ class ShardStates[T]:
     @contextlib.asynccontextmanager
     async def _job_inputs(self, shard: Shard) -> AsyncIterator[dict[str, object]]:
         if self._store is None:
-            yield {"state": self.value(shard)}
+            yield {"state": self._require_open(shard)}  # no step, as the job may not take it
             return
         async with self._store._use_for_job(shard) as stored:  # noqa: SLF001 - as above
             yield {"state": stored.value, "stored": stored}

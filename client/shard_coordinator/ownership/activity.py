@@ -84,6 +84,11 @@ class Use:
         return False
 
     @property
+    def may_change_state(self) -> bool:
+        """Whether a save before its end could have half of its change."""
+        return True
+
+    @property
     def ends_with_stop(self) -> bool:
         """Whether only the shard's own stop code ends it, so that nothing may wait for it."""
         return False

@@ -48,15 +48,23 @@ class BackgroundScope(Scope[Member]):
         for member in self._members.values():
             member.is_background = next(member.ancestors(), None) is None
 
-    async def wait_for_work(self, limit_s: float = _WORK_WAIT_S) -> None:
+    async def wait_for_work(self, *, has_failed: bool = False) -> None:
         """Let the running work end before a restart saves its changes.
 
         The shard's task is stopped only afterwards, so its further blocks do not count.
+
+        If the generator `has_failed`, work may be waiting for its failed task, and then ends only
+        with the clean-up. So the wait is no longer than a drain's, and only for users of the state.
         """
         activity, earlier = self.activity, self.activity.work()
+        limit_s = activity.work_limit_s() if has_failed else _WORK_WAIT_S
 
         def is_awaited(use: object) -> bool:
-            return use in earlier or not isinstance(use, Use) or use.scope is None
+            if not isinstance(use, Use):
+                return True
+            if has_failed and not use.may_change_state:
+                return False
+            return use in earlier or use.scope is None
 
         def is_over() -> bool:
             return not (any(map(is_awaited, activity.work())) and self._shard.may_act())

@@ -121,8 +121,7 @@ class GeneratorRun(Run):
                 # A task group in the generator cancels this task when a child fails. Pass the
                 # cancellation in so that the group raises the child's error.
                 with contextlib.suppress(asyncio.CancelledError):  # `athrow` passes it on
-                    # The work may wait for that child, and then ends only with the clean-up.
-                    await self.scope.wait_for_work(self._shard.activity.work_limit_s())
+                    await self.scope.wait_for_work(has_failed=True)
                 self.scope.begin_clean_up()
                 with contextlib.suppress(StopAsyncIteration):
                     await self._generator.athrow(error)

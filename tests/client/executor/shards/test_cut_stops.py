@@ -242,3 +242,45 @@ async def test_a_failed_generator_saves_after_the_running_request(account, has_b
         await executor.receive({"k": 3}, lambda k, s: account.change(executor.state(k), s))
         await account.cluster.advance(2)
         assert rows == [2]
+
+
+@pytest.mark.parametrize(
+    ("access", "is_awaited"), [("none", False), ("state()", True), ("global variable", True)]
+)
+async def test_a_failed_generator_waits_only_for_a_job_that_may_change_its_state(
+    account, access, is_awaited
+):
+    failures, values, rows = [OSError("reset")], [], []
+
+    async def listen():
+        await account.has_begun.wait()
+        if failures:
+            raise failures.pop()
+
+    async def open_account(_shard):
+        values.append([0])
+        try:
+            async with asyncio.TaskGroup() as tasks:
+                listener = tasks.create_task(listen())
+                yield values[-1]
+                listener.cancel()
+        finally:
+            rows.append(values[-1][0])
+
+    async def settle(shard):
+        value = {"none": [0], "global variable": values[0]}.get(access) or executor.state(shard)
+        await account.change(value, 20)
+
+    if access == "global variable":
+        executor = account.executor(state=None)
+        executor.shard(open_account)
+    else:
+        executor = account.executor(state=open_account)
+    executor.job(every=3600)(settle)
+    async with executor:
+        await account.cluster.declare("k")
+        await account.has_begun.wait()
+        await account.cluster.advance(5)
+        assert (executor.owned("k") is None) == is_awaited
+        await account.cluster.advance(20)
+        assert rows == [2 if is_awaited else 0]
