@@ -334,3 +334,29 @@ async def test_litestars_outer_layers_find_the_user_again_in_the_owner(workers: 
 
     await serve_on_both(workers, build, "/k/x")
     assert [await workers.get_json("/k/x", via=via) for via in "ab"] == [["ann"], ["ann"]]
+
+
+async def test_litestars_owner_logs_the_state_that_it_lacks(workers: WebWorkers, caplog):
+    def setting(name, app):
+        async def layer(scope, receive, send):
+            if scope["type"] == "http":
+                scope.setdefault("state", {})[name] = range(1)
+            await app(scope, receive, send)
+
+        return layer
+
+    def build(options):
+        @litestar.get("/k/x")
+        async def read(request: litestar.Request) -> list[str]:
+            return [name for name in ("inner", "outer") if name in request.state]
+
+        layers = [
+            DefineMiddleware(setting, "inner"),
+            DefineMiddleware(ShardMiddleware, key="/k/{key}", **options),
+        ]
+        return setting("outer", litestar.Litestar([read], middleware=layers, logging_config=None))
+
+    await serve_on_both(workers, build, "/k/x")
+    assert [await workers.get_json("/k/x", via="b") for _ in range(2)] == [["inner"]] * 2
+    logged = [line.split()[1] for line in caplog.messages if "values_not_forwarded" in line]
+    assert logged == ["names=outer"]

@@ -29,6 +29,7 @@ from shard_coordinator.asgi.forwarding import (
     forward,
     lost_names,
     portable_scope,
+    unsent_state,
 )
 from shard_coordinator.asgi.keys import ClientLeftError
 from shard_coordinator.asgi.servers.body_limit import SENDER_LIMIT, limit_setter
@@ -293,11 +294,18 @@ class Delivery:
         portable = portable_scope(scope, lifespan)
         if self._is_in_litestar:
             portable["path"] = record_of(scope).server_path
+            record_of(scope).unsent_state = list(unsent_state(scope, portable, lifespan))
         elif lost := lost_names(scope, portable, lifespan):
-            self._report_lost(lost - self._reported_names)
+            self._report_lost(lost)
         return portable
 
-    def _report_lost(self, lost: set[str]) -> None:
+    def check_forwarded_state(self, scope: Scope) -> None:
+        """In the owner, log the unsent names that Litestar's outer layers have not set again."""
+        if names := record_of(scope).unsent_state:
+            self._report_lost(set(names).difference(scope["state"]))
+
+    def _report_lost(self, names: set[str]) -> None:
+        lost = names - self._reported_names
         if lost and len(self._reported_names) < _REPORTED_NAMES_MAX:
             self._reported_names.update(lost)
             _log.warning(

@@ -46,6 +46,7 @@ _STORED_KEY: Final = "shard_coordinator.key"
 _LONG_POLL: Final = "shard_coordinator.long_poll"
 _SESSION: Final = "shard_coordinator.session"
 _WAITED_S: Final = "shard_coordinator.waited_s"  # how much of `timeout_s` the request has used
+_UNSENT_STATE: Final = "shard_coordinator.unsent_state"
 _UNSET: Final = "shard_coordinator.unset"  # names in the state whose values could not be sent
 # By part of the scope, the values that MessagePack would change. A worker of 0.20.0 ignores them,
 # so they also count as not sent, and replace their placeholders in the owner.
@@ -115,9 +116,14 @@ def lost_names(scope: Scope, portable: Scope, lifespan: Scope) -> set[str]:
         lost |= _unsent(portable, "scope", set(portable[NOT_SENT]))
     if "path_params" in portable:
         lost |= _unsent(portable, "path_params", set(scope["path_params"]))
-    if "state" in portable:
-        lost |= _unsent(portable, "state", _changed_state(scope, lifespan))
-    return lost
+    return lost | unsent_state(scope, portable, lifespan)
+
+
+def unsent_state(scope: Scope, portable: Scope, lifespan: Scope) -> set[str]:
+    """Return those of `lost_names` that are in the request's state."""
+    if "state" not in portable:
+        return set()
+    return _unsent(portable, "state", _changed_state(scope, lifespan))
 
 
 def _unsent(portable: Scope, part: str, names: set[str]) -> set[str]:
@@ -134,6 +140,8 @@ def _scope_for_link(portable: Scope) -> Scope:
         sent[_LONG_POLL] = True
     if record.session is not None:
         sent[_SESSION] = record.session
+    if record.unsent_state:
+        sent[_UNSENT_STATE] = record.unsent_state
     if record.slot_request is not None:
         sent[_WAITED_S] = lease_now_s() - record.slot_request.arrived_at
     return sent
@@ -145,6 +153,7 @@ def _restore_record(scope: Scope) -> float:
         stored_key=scope.pop(_STORED_KEY, None),
         is_declared_poll=scope.pop(_LONG_POLL, False),
         session=scope.pop(_SESSION, None),
+        unsent_state=scope.pop(_UNSENT_STATE, None),
     )
     waited_s: float = scope.pop(_WAITED_S, 0.0)
     return waited_s

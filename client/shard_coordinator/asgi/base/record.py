@@ -30,7 +30,7 @@ class PollChannel(Protocol):
 
 
 class RequestRecord(Struct):
-    """`forwarding` sends the first three fields to a request's owner. The others stay here."""
+    """`forwarding` sends the first four fields to a request's owner. The others stay here."""
 
     stored_key: str | None = None
     """The key of a `Stored`, because a shard can have many keys."""
@@ -38,6 +38,8 @@ class RequestRecord(Struct):
     """Whether `long_polls` matches it. It is then not work."""
     session: int | None = None
     """A number for its `Sticky` session, by which sessions take turns at the slots."""
+    unsent_state: list[str] | None = None
+    """In Litestar, the names in its state that the owner lacks, unless outer layers set them."""
     forwarded_namespace: str | None = None
     """The namespace whose middleware, in another worker, has already routed it."""
     server_path: str | None = None
