@@ -37,6 +37,9 @@ class FileMarks(Protocol):
     async def has(self, mark: str) -> bool:
         """Return whether the database has this mark."""
 
+    def is_from_same_place(self, mark: str) -> bool:
+        """Return whether the mark was written to this file, or to one that it replaced."""
+
 
 type OpenMarks = Callable[[], AbstractContextManager[FileMarks | None]]
 """Yields None unless the store is a file."""
@@ -85,7 +88,9 @@ class StateFile(FileVerdict, Participant):
     async def _look_for(self, mark: str) -> Answer | None:
         with contextlib.suppress(Exception), self._open_marks() as marks:  # a load reports it
             if marks is not None:
-                return Answer(Stage.SETTLED, await asyncio.wait_for(marks.has(mark), _CALL_S))
+                has_mark = await asyncio.wait_for(marks.has(mark), _CALL_S)
+                is_replaced = not has_mark and marks.is_from_same_place(mark)
+                return Answer(Stage.SETTLED, has_mark, is_replaced=is_replaced)
         return None
 
     def _take(self, answer: Answer | None, *, is_complete: bool) -> None:

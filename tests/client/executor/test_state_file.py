@@ -86,6 +86,23 @@ async def test_a_refusal_outlasts_a_restart_but_not_the_end_of_the_others(fleet,
     assert "store_refusal_ended" in caplog.text
 
 
+@pytest.mark.parametrize("change", ["deleted file", "cleared fences", "other folder"])
+async def test_after_a_crash_only_another_place_waits_for_a_restart(fleet, change):
+    await fleet.start_with_values("a")
+    await fleet.cluster.kill("a")
+    if change == "deleted file":
+        for file in fleet.folder.glob("state.db*"):
+            file.unlink()
+    elif change == "cleared fences":
+        fleet.query("DELETE FROM shard_fence")
+    else:
+        fleet.folder /= "container"
+        fleet.folder.mkdir()
+    other = await fleet.start("b")
+    await fleet.cluster.advance(18)
+    assert len(other.running()) == (0 if change == "other folder" else 2)
+
+
 async def test_of_machines_that_start_together_exactly_one_serves(fleet):
     executors = await asyncio.gather(*(fleet.start(name, f"{name}.db") for name in "abc"))
     await fleet.cluster.advance(30)

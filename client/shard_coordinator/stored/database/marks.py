@@ -4,13 +4,16 @@ A mark is a row of `shard_fence` with an empty namespace, which no shard has. It
 further table or privilege. Each is new and random, so a copy of the database cannot have it.
 
 A lasting mark is not removed at its writer's exit, when the leader may still name it. Its epoch is
-the day of its last renewal, and later writers remove it.
+the day of its last renewal, and later writers remove it. Its end names the file's place.
 """
 
 import contextlib
+import hashlib
 import secrets
+import socket
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
+from pathlib import Path
 from typing import Any, Final
 
 from shard_coordinator.fencing.tokens import Token
@@ -18,6 +21,7 @@ from shard_coordinator.stored.database.table import Found, Read, Table
 
 _LASTING: Final = "executor-"
 _LASTING_DAYS: Final = 30
+_BOOT_ID: Final = Path("/proc/sys/kernel/random/boot_id")
 
 
 class Marks:
@@ -27,10 +31,10 @@ class Marks:
         self,
         run: Callable[[Callable[[Table, float], Any]], Awaitable[Any]],
         read: Callable[[Read], Awaitable[Found]],
-        *,
-        is_file: bool,
+        file: str | None,
     ) -> None:
-        self.is_file: Final = is_file
+        self.is_file: Final = file is not None
+        self._file: Final = Path(file or "")
         self._run: Final = run
         self._read: Final = read
 
@@ -47,18 +51,32 @@ class Marks:
     async def keep(self, mark: str | None = None) -> str:
         """Write a new mark that outlasts this call by weeks, or renew one. Return it."""
         today = int(time.time() // 86_400)
-        token = Token("", mark or _LASTING + secrets.token_hex(8), today)
 
-        def write(table: Table, _deadline: float) -> None:
-            table.raise_fences([token])
+        def write(table: Table, _deadline: float) -> str:
+            key = mark or f"{_LASTING}{secrets.token_hex(8)}-{_place_of(self._file)}"
+            table.raise_fences([Token("", key, today)])
             table.remove_marks(_LASTING, below_epoch=today - _LASTING_DAYS)
+            return key
 
-        await self._run(write)
-        return token.key
+        written: str = await self._run(write)
+        return written
+
+    def is_from_same_place(self, mark: str) -> bool:
+        """Return whether a lasting mark was written to this file, or to one that it replaced."""
+        return mark.endswith(_place_of(self._file))
 
     async def has(self, mark: str) -> bool:
         """Return whether the database has this mark."""
         return (await self._read(Read(_token(mark), ""))).fence >= 0
+
+
+def _place_of(file: Path) -> str:
+    """Identify the machine, the folder and the name. A path can mean other files in containers."""
+    file = file.resolve()
+    folder = file.parent.stat()
+    machine = _BOOT_ID.read_text() if _BOOT_ID.exists() else socket.gethostname()
+    place = machine, folder.st_dev, folder.st_ino, file.name
+    return hashlib.sha256(repr(place).encode()).hexdigest()[:16]
 
 
 def _token(mark: str) -> Token:

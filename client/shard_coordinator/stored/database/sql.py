@@ -90,9 +90,8 @@ class SqlBackend:
         self._plain_reads: Final = ReadQueue(self._read)
         self._first_reads: Final = ReadQueue(self._raise_and_read)
         self._blocked_reads: Final = ReadQueue(self._raise_and_read, is_per_shard=True)
-        self.marks: Final = Marks(
-            self._run, self._plain_reads.get, is_file=database.kind == "sqlite"
-        )
+        file = database.options["database"] if database.kind == "sqlite" else None
+        self.marks: Final = Marks(self._run, self._plain_reads.get, file)
 
     async def probe(self) -> None:
         """Raise unless the table can be read and written."""
