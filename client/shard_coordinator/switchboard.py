@@ -8,14 +8,13 @@ from functools import partial
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
-from shard_coordinator._support.contexts import executor_context
 from shard_coordinator._support.parsing.keys import Key, key_text
-from shard_coordinator._support.tasks import shielded
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.executor.lifecycle import Phase
 from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.requests import Request
+from shard_coordinator.ownership.senders import call_batch_handlers
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.ownership.work import refusal
 from shard_coordinator.routing.attempts import CALL_TIMEOUT_S, RETRY_S, Attempts
@@ -50,7 +49,6 @@ class Switchboard:
         self._executor: Final = executor
         self._router: Final = router
         self._clock: Final = clock
-        self._receiving: Final[set[asyncio.Task[Taken]]] = set()
         routes = router._routes  # noqa: SLF001 - internal to the kit
         self._routes: Final = replace(routes, local=_LocalExecutor(executor), clock=clock)
 
@@ -120,8 +118,9 @@ class Switchboard:
     ) -> BatchResult[K]:
         """Like `Router.call_many` with `there`, but `Executor.receive` gives local keys to `here`.
 
-        The process that gets a batch from `there` passes it to its own `Executor.receive`. As in
-        that process, handlers go on if the caller is cancelled, though only for `timeout_s`.
+        The process that gets a batch from `there` passes it to its own `Executor.receive`. Local
+        handlers are cancelled with the caller. If the stop of the caller's shard does that, they go
+        on, though only for `timeout_s`.
         """
 
         async def receive(batch: dict[str, V]) -> Taken:
@@ -131,13 +130,8 @@ class Switchboard:
         def send(address: str | None, batch: dict[str, V]) -> Awaitable[Taken]:
             if address is not None:
                 return there(address, batch)
-            # The handlers are work of their own shards, which the sender's stop must not cut.
-            task = asyncio.create_task(receive(batch), context=executor_context())
-            self._receiving.add(task)
-            task.add_done_callback(self._receiving.discard)
-            waiter = shielded(task)
-            asyncio.future_add_to_awaited_by(task, waiter)  # for `ownership.chains`
-            return waiter
+            shards = map(self._routes.local_shard, batch)
+            return call_batch_handlers(shards, partial(receive, batch))
 
         call = BatchCall(self._routes, items, send, timeout_s=timeout_s, batch_size=batch_size)
         return await call.run()

@@ -121,7 +121,7 @@ def fuzz_caller(data: bytes) -> None:
 
 
 def ask(number: int, key: str = "owned", value: object = (1, 2), method: str = "sum") -> Ask:
-    return Ask(number, method, key, pack(value), 30.0, True, (1.5, -1))
+    return Ask(number, method, key, pack(value), 30.0, True, (1.5, -1, 0))
 
 
 MODULES: Final = tuple(

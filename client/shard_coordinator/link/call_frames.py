@@ -31,7 +31,7 @@ class Ask(Struct, array_like=True, tag=0, gc=False):
     value: bytes
     left_s: Annotated[float, Meta(ge=0)]  # until the caller gives up
     may_be_arriving: bool  # whether the owner should wait a moment for a shard that it lacks
-    chain: tuple[float, int] | None  # see `ownership.chains`
+    chain: tuple[float, int, int] | None  # see `ownership.chains`
 
 
 class Drop(Struct, array_like=True, tag=1, gc=False):

@@ -26,6 +26,9 @@ VALUE_LOST: Final = "the stored value can no longer be saved"
 _REQUEST_CHECK_S: Final = 0.1
 _REFUSALS_MAX: Final = 10  # in a row; correct code may try a few blocks after one was refused
 
+type Rank = tuple[float, int, int]
+"""When a chain of calls began, the negative depth in it, and the number of forks on the way."""
+
 
 def current_task() -> asyncio.Task[Any] | None:
     """Like `asyncio.current_task`, but also for a thread without an event loop."""
@@ -65,8 +68,10 @@ class Use:
     """Whether it may use the state of the shard's task, which a move then lets go on."""
     inner_work: set[Any] | None = None
     """If it is a set, it has the `Work` of each open block of this use's code, of any shard."""
-    rank: tuple[float, int] | None = None
+    rank: Rank | None = None
     """Its place in a chain of calls; see `chains.py`."""
+    is_provisional = False
+    """Whether its closed shard has admitted it although nothing may wait for it."""
 
     @property
     def is_work(self) -> bool:

@@ -12,21 +12,16 @@ To call every refusal unknown would fail the requests that merely arrive as thei
 """
 
 import asyncio
-import contextvars
-import logging
-from collections.abc import Awaitable, Callable
 from typing import Final, Protocol
 
-from shard_coordinator._support.contexts import RunContext, current_run, running_work
+from shard_coordinator._support.contexts import running_work
 from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator.errors import Misdirected, OutcomeUnknown
-from shard_coordinator.ownership.activity import Activity, ShardTaskScope, Use
+from shard_coordinator.ownership.activity import Activity, Rank, Use
 from shard_coordinator.ownership.blocks import Block
-from shard_coordinator.ownership.chains import Caller, Rank, admits
+from shard_coordinator.ownership.chains import admits, rank_handler, rank_of_local_call
 from shard_coordinator.ownership.request_counts import RequestCounts
 from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal
-
-_log: Final = logging.getLogger("shard_coordinator.router")
 
 # The methods under which requests are counted, besides those of calls and of HTTP.
 SWITCHBOARD: Final = "switchboard"
@@ -34,8 +29,6 @@ BATCH: Final = "batch"
 IN_USE: Final = "in_use"
 _BACKGROUND: Final = "background"
 _IN_CALLERS_CODE: Final = (SWITCHBOARD, BATCH, IN_USE)
-
-_orphans: Final[set[asyncio.Task[object]]] = set()  # an event loop refers to its tasks weakly
 
 
 class _State(Protocol):
@@ -116,7 +109,7 @@ class Request(Work):
             around = open_work()
         use = _WholeHandler(shard.activity, what, around)
         if rank is not None:
-            use.rank = rank
+            rank_handler(use, shard.activity, rank)
         return Request(shard, use, around, method)
 
     @classmethod
@@ -138,7 +131,7 @@ class Request(Work):
         """Raise `Misdirected` if the shard has closed since the request found it."""
         if takes_requests(self.shard):
             return
-        if not (self.shard.may_act() and admits(self.activity, Caller(self.around).rank_of_call())):
+        if not (self.shard.may_act() and admits(self.activity, rank_of_local_call())):
             raise refusal(f"shard {self.shard.key!r} has just stopped")
 
     def returning[T](self, result: T) -> T:
@@ -191,60 +184,3 @@ class _Handler(Block):
 class _WholeHandler(_Handler):
     def admits_late(self, block: Use, *, is_looping: bool) -> bool:  # noqa: ARG002
         return True
-
-
-async def call_handler[S: OwnedShard, T](shard: S, handle: Callable[[S], Awaitable[T]]) -> T:
-    """Await a handler as a request, for a sender in this process.
-
-    If the sender belongs to another shard's task or generator, that shard's stop would cancel the
-    handler halfway, although the handler is its own shard's work. So the handler then runs in a
-    task that outlives that stop, as it would in another process. Any other cancellation still ends
-    the handler, because the caller's own timeout relies on that.
-    """
-    sender = current_run.get()
-    if sender is not None and sender.activity is not shard.activity and not sender.is_in_clean_up:
-        return await _call_apart_from(sender, shard, handle)
-    with Request(shard) as request:
-        return request.returning(await handle(shard))
-
-
-async def _call_apart_from[S: OwnedShard, T](
-    sender: RunContext, shard: S, handle: Callable[[S], Awaitable[T]]
-) -> T:
-    if isinstance(sender, ShardTaskScope):
-        sender.note_other_shard()
-    context = contextvars.copy_context()
-    context.run(current_run.set, None)
-    task = asyncio.create_task(_outcome_of(shard, handle), context=context)
-    while not task.done():
-        try:
-            await asyncio.wait({task})
-        except asyncio.CancelledError:
-            if sender.is_in_clean_up:
-                _orphans.add(task)
-                task.add_done_callback(_forget_orphan)
-                raise
-            if not task.cancel():
-                raise
-    outcome = task.result()
-    if isinstance(outcome, BaseException):
-        raise outcome
-    return outcome[0]
-
-
-async def _outcome_of[S: OwnedShard, T](
-    shard: S, handle: Callable[[S], Awaitable[T]]
-) -> tuple[T] | BaseException:
-    """Return the error too, because a `SystemExit` that left its task would end the event loop."""
-    try:
-        with Request(shard) as request:
-            request.require_admitted()
-            return (request.returning(await handle(shard)),)
-    except (Exception, SystemExit) as error:  # noqa: BLE001 - user code
-        return error
-
-
-def _forget_orphan(task: asyncio.Task[object]) -> None:
-    _orphans.discard(task)
-    if not task.cancelled() and isinstance(error := task.result(), BaseException):
-        _log.warning("request_failed_after_its_sender_stopped error=%r", error, exc_info=error)

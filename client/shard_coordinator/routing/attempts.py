@@ -15,7 +15,8 @@ from typing import TYPE_CHECKING, Any, Final, Protocol, cast
 from shard_coordinator import errors
 from shard_coordinator._support.waiters import Waiters, wait_for_any_change
 from shard_coordinator.network import proxies
-from shard_coordinator.ownership.requests import Request, call_handler, takes_requests
+from shard_coordinator.ownership.requests import Request, takes_requests
+from shard_coordinator.ownership.senders import call_handler
 from shard_coordinator.ownership.work import is_refusal, note_step
 from shard_coordinator.routing.table import Owner, RoutingTable
 

@@ -22,6 +22,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.parsing.keys import KEY_BYTES_MAX, Key, is_valid_key, key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator.network import proxies
+from shard_coordinator.ownership.chains import awaiting_tasks
 from shard_coordinator.ownership.work import note_step
 from shard_coordinator.routing.attempts import RETRY_MAX_S, Attempts, Routes, wait_to_retry
 from shard_coordinator.routing.batch_queue import BatchQueue
@@ -94,12 +95,13 @@ class BatchCall[K: Key, V]:
     async def run(self) -> BatchResult[K]:
         """Return once each key has its outcome."""
         unusable: dict[Any, Exception] = {}
-        async with self._tasks:
-            for number, part in enumerate(self._slices()):
-                if number:
-                    await asyncio.sleep(0)
-                is_text = set(map(type, part)) <= {str}
-                self._begin(part if is_text else self._with_text_keys(part, unusable))
+        with awaiting_tasks():
+            async with self._tasks:
+                for number, part in enumerate(self._slices()):
+                    if number:
+                        await asyncio.sleep(0)
+                    is_text = set(map(type, part)) <= {str}
+                    self._begin(part if is_text else self._with_text_keys(part, unusable))
         result = self._result_by_given_keys() if self._given_keys else self._result
         result.invalid.update(unusable)
         if result.delivered or result.unknown:

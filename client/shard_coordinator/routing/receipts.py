@@ -19,6 +19,7 @@ from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import Key, as_list, key_text
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.waiters import Waiters, wait_for_change
+from shard_coordinator.ownership.chains import awaiting_tasks, begin_user_code
 from shard_coordinator.ownership.requests import BATCH, Request
 from shard_coordinator.routing.attempts import RETRY_MAX_S, RETRY_S
 
@@ -86,6 +87,7 @@ class Receiver:
             shard = self._shards.admitting_caller(key) or await self.arrival(key, deadline)
             if shard is None:
                 return
+            begin_user_code()
             try:
                 with Request.whole(shard, BATCH):
                     await handle(shard, items)
@@ -98,8 +100,9 @@ class Receiver:
 
         pairs = _with_text_keys(batch)
         async with asyncio.TaskGroup() as tasks:
-            for key, items in pairs:
-                tasks.create_task(receive_key(key, items))
+            with awaiting_tasks():
+                for key, items in pairs:
+                    tasks.create_task(receive_key(key, items))
         return receipt
 
     def receive_in_thread[K: Key, V](

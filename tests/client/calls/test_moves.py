@@ -1,9 +1,9 @@
 """Calls through drains, exits, kills and outages, also calls from one key to another."""
 
 import asyncio
-import sys
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 
 import pytest
 
@@ -104,17 +104,17 @@ WAITS = {"gather": asyncio.gather, "group": in_group, "later": awaited_later}
 
 @pytest.mark.parametrize("wait", WAITS)
 async def test_a_closed_shard_takes_a_call_that_its_work_awaits_through_a_task(fleet, wait):
-    executor, step = fleet.executor("a"), Method[bool, None]("step")
+    executor, step = fleet.executor("a"), Method[int, None]("step")
 
     @executor.serve(step)
-    async def on_step(shard, is_first):
-        if is_first:
+    async def on_step(shard, calls_left):
+        if calls_left:
             await fleet.cluster.until(lambda: shard.activity.is_limited)
-            await WAITS[wait](fleet.router.ask(shard.key, step, request=False, timeout_s=2))
+            await WAITS[wait](fleet.router.ask(shard.key, step, calls_left - 1, timeout_s=2))
 
     await fleet.enter(executor), await fleet.add("b")
     await fleet.cluster.place({"x": "a"})
-    first = fleet.start("x", request=True, method=step)
+    first = fleet.start("x", request=3, method=step)
     await fleet.cluster.advance(0.5)
     await executor.leave()
     assert await first is None
@@ -147,9 +147,81 @@ async def test_steps_that_nothing_waits_for_do_not_hold_up_an_exit(fleet, entry)
     await fleet.cluster.advance(4)
     began_at = fleet.cluster.now()
     await executor.leave()
-    assert fleet.cluster.now() - began_at < 5
+    assert fleet.cluster.now() - began_at < (5 if entry == "ask" else 4)  # `ask` runs one more step
     assert len(ended) == len(sent) - 1
     await asyncio.gather(*sent, return_exceptions=True)  # the other executor lacks the method
+
+
+@pytest.mark.parametrize(
+    ("shape", "chains"), [("block", 5), ("awaits its key", 1), ("sent by its callee", 1)]
+)
+async def test_each_chain_that_nothing_waits_for_ends_whole_at_an_exit(fleet, shape, chains):
+    executor, step, sent, counts = fleet.executor("a"), Method[bool, None]("step"), [], Counter()
+
+    async def send_next():
+        sent.append(fleet.start("x", request=True, method=step))
+        await asyncio.sleep(0.5)
+
+    @executor.serve(step)
+    async def on_step(shard, is_step):
+        counts["begun"] += 1
+        if is_step:
+            await asyncio.sleep(1.5)
+            if shape == "block":
+                with shard.in_use():
+                    await send_next()
+            else:
+                await fleet.router.ask("x", step, request=False, timeout_s=2)
+        if shape == ("awaits its key" if is_step else "sent by its callee"):
+            await send_next()
+        counts["ended"] += 1
+
+    await fleet.enter(executor), await fleet.add("b")
+    await fleet.cluster.place({"x": "a"})
+    for _ in range(chains):
+        sent.append(fleet.start("x", request=True, method=step))
+        await fleet.cluster.advance(0.3)
+    await fleet.cluster.advance(4)
+    began_at = fleet.cluster.now()
+    await executor.leave()
+    assert fleet.cluster.now() - began_at < 5
+    assert counts["begun"] == counts["ended"]
+    await asyncio.gather(*sent)
+
+
+@pytest.mark.parametrize("entry", ["call", "call_many"])
+async def test_a_closed_shard_takes_a_local_call_only_if_its_work_waits_for_that(fleet, entry):
+    """The block of a task calls an open shard, whose handler calls back."""
+    executor, handled, sent = fleet.executor("a"), [], []
+    switchboard = Switchboard(executor, fleet.router)
+
+    def send(key, handle):
+        if entry == "call":
+            return switchboard.call(key, handle, None, timeout_s=1)
+        return switchboard.call_many({key: None}, handle, None, timeout_s=1)
+
+    async def note(name, *_):
+        handled.append(name)
+
+    async def call_back(*_):
+        sent.append(asyncio.create_task(send("x", partial(note, "not awaited"))))
+        await send("x", partial(note, "awaited"))
+        await asyncio.sleep(2)
+
+    @executor.task
+    async def run(shard):
+        if shard.key == "x":
+            with shard.in_use():
+                await fleet.cluster.until(lambda: executor.owned("z"))
+                shard.activity.pause_until(shard.activity.clock() + 3)
+                await send("z", call_back)
+        await asyncio.Event().wait()
+
+    await fleet.enter(executor)
+    await fleet.cluster.place({"x": "a", "z": "a"})
+    await fleet.cluster.until(lambda: sent)
+    await asyncio.gather(*sent, return_exceptions=True)
+    assert handled == ["awaited"]
 
 
 async def test_a_finished_run_takes_no_call_even_from_its_own_handler(fleet):
@@ -201,24 +273,8 @@ async def test_an_exit_loses_no_transfer_between_the_local_keys_of_a_switchboard
     assert fleet.cluster.now() - began_at < 5
 
 
-@pytest.mark.heavy
-async def test_a_switchboard_reads_no_call_graph_for_a_key_of_another_executor(fleet, monkeypatch):
-    """Its size grows exponentially with tasks that each await several earlier ones."""
-    local, _ = await fleet.add("a"), await fleet.add("b")
-    await fleet.cluster.place({"x": "a", "y": "b"})
-    switchboard = Switchboard(local, fleet.router)
-    monkeypatch.delattr(asyncio, "capture_call_graph")
-
-    async def forward(owner):
-        return owner.executor
-
-    async def fan_out(_shard):
-        return await asyncio.gather(switchboard.call("y", None, forward))
-
-    assert await switchboard.call("x", fan_out, None) == ["b"]
-
-
-async def test_a_call_is_sent_although_a_long_queue_of_tasks_awaits_it(fleet):
+async def test_a_call_is_sent_although_many_layers_of_tasks_await_it(fleet):
+    """To follow each path from the call to the block would take 2 ** 100 steps."""
     executor = await fleet.add("a")
     await fleet.cluster.place({"x": "a"})
 
@@ -227,13 +283,13 @@ async def test_a_call_is_sent_although_a_long_queue_of_tasks_awaits_it(fleet):
         return await fleet.router.ask("x", work, Work())
 
     async def after(earlier):
-        return await earlier
+        return (await asyncio.gather(*earlier))[0]
 
     with executor.owned("x").in_use():
-        task = asyncio.create_task(first())
-        for _ in range(sys.getrecursionlimit()):
-            task = asyncio.create_task(after(task))
-        assert await task == "a"
+        layer = [asyncio.create_task(first())]
+        for _ in range(100):
+            layer = [asyncio.create_task(after(layer)) for _ in range(2)]
+        assert await after(layer) == "a"
 
 
 async def test_a_drain_waits_for_a_handler_as_long_as_for_a_tasks_block(fleet):

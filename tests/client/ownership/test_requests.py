@@ -307,10 +307,42 @@ async def test_a_senders_stop_does_not_cut_a_local_handler(is_batch):
         assert steps == ["reserved", "booked"]
 
 
-async def test_a_tasks_own_timeout_ends_its_local_handler_first():
+@pytest.mark.parametrize("sender", ["job", "request"])
+async def test_a_stop_that_interrupts_a_sender_does_not_cut_its_local_batch(sender):
     steps = []
 
-    async def handle(_shard):
+    async def handle(_shard, _items):
+        steps.append("reserved")
+        await asyncio.sleep(20)
+        steps.append("booked")
+
+    async def send(shard):
+        if shard.key == "feed" and not steps:
+            try:
+                await board.call_many({"k": 1}, handle, None)
+            except asyncio.CancelledError:
+                steps.append("interrupted")
+                raise
+
+    async with LocalCluster() as cluster, cluster.router() as router:
+        executor = Executor(cluster.endpoints, namespace="test", name="a", finish_timeout_s=1)
+        board = Switchboard(executor, router)
+        executor.job(every=5 if sender == "job" else 86_400)(send)
+        async with executor:
+            await cluster.declare("k", "feed")
+            call = asyncio.create_task(board.call("feed", send, None)) if sender != "job" else None
+            await cluster.until(lambda: steps)
+            await cluster.operator().drain_shard("test", "feed", reason="test")
+            await cluster.advance(25)
+            assert steps == ["reserved", "interrupted", "booked"]
+            assert call is None or call.done()
+
+
+@pytest.mark.parametrize("way", ["call", "call_many", "call_many outside any shard"])
+async def test_a_callers_own_timeout_ends_its_local_handler_first(way):
+    steps = []
+
+    async def handle(_shard, _items=None):
         try:
             await asyncio.sleep(100)
         finally:
@@ -320,10 +352,17 @@ async def test_a_tasks_own_timeout_ends_its_local_handler_first():
     async def send(board):
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(5):
-                await board.call("k", handle, None)
+                if way == "call":
+                    await board.call("k", handle, None)
+                else:
+                    await board.call_many({"k": 1}, handle, None)
         steps.append("timed out")
 
-    async with task_that_sends(send) as cluster:
+    boards = asyncio.Queue()
+    is_outside = way == "call_many outside any shard"
+    async with task_that_sends(boards.put if is_outside else send) as cluster:
+        if is_outside:
+            await send(await boards.get())
         await cluster.advance(10)
         assert steps == ["handler ended", "timed out"]
 
