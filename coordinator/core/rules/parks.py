@@ -43,16 +43,17 @@ def park(txn: Transaction, command: ParkShard) -> Outcome:
         else:
             release_for(txn, shard, Fate.PARKED)
     elif not shard.is_auto_parked:
-        _repeat_park(txn, shard, command)
+        has_note = txn.records_details and command.note
+        change(txn, shard, command, note=command.note if has_note else shard.note)
     return Applied(resource=key, created=is_created)
 
 
-def _repeat_park(txn: Transaction, shard: Shard, command: ParkShard) -> None:
+def change(txn: Transaction, shard: Shard, command: ParkShard, *, note: str) -> None:
+    """Give an operator's park the command's expiry, and this reason."""
     former = UndoState(note=shard.note, until_ms=_end_ms(txn, shard.key), was_parked=True)
-    has_new_note = txn.records_details and command.note not in ("", shard.note)
-    if has_new_note:
-        txn.put(shard.replace(note=command.note))
-    if has_new_note or former.until_ms != command.until_ms:
+    if note != shard.note:
+        txn.put(shard.replace(note=note))
+    if note != shard.note or former.until_ms != command.until_ms:
         _record_park(txn, shard, command, former)
 
 

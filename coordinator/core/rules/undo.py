@@ -29,7 +29,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import Event, EventKind
-from coordinator.core.model.shard import HANDOFF_STATES, Shard
+from coordinator.core.model.shard import HANDOFF_STATES, Fate, Shard
 from coordinator.core.model.types import TargetKind
 from coordinator.core.rules import admin, handoffs, parks, shards
 from coordinator.core.state.transaction import Transaction
@@ -183,12 +183,13 @@ def _start_cordon(action: _Action) -> Outcome:
 
 
 def _unpark(action: _Action) -> Outcome:
-    """End the park, or restore its former expiry if the action only changed that."""
+    """End the park, or restore its former reason and expiry if the action only changed those."""
     if action.former.was_parked and not _has_expired(action.former.until_ms, action.command):
-        outcome, txn = _park(action), action.txn
-        if txn.records_details and (shard := txn.shards.get(action.event.shard or "")):
-            txn.put(shard.replace(note=action.former.note))
-        return outcome
+        txn, shard = action.txn, action.txn.shard(action.event.shard or "")
+        if txn.records_details and shard and shard.fate is Fate.PARKED and not shard.is_auto_parked:
+            parks.change(txn, shard, _former_park(action), note=action.former.note)
+            return Applied(resource=shard.key)
+        return _park(action)
     return parks.unpark(
         action.txn,
         UnparkShard(**action.common, key=action.event.shard or "", reason=action.command.reason),
@@ -198,14 +199,15 @@ def _unpark(action: _Action) -> Outcome:
 def _park(action: _Action) -> Outcome:
     if _has_expired(action.former.until_ms, action.command):
         return _refuse_expired(action.event)
-    return parks.park(
-        action.txn,
-        ParkShard(
-            **action.common,
-            key=action.event.shard or "",
-            note=action.command.reason or action.former.note,
-            until_ms=action.former.until_ms,
-        ),
+    return parks.park(action.txn, _former_park(action))
+
+
+def _former_park(action: _Action) -> ParkShard:
+    return ParkShard(
+        **action.common,
+        key=action.event.shard or "",
+        note=action.command.reason or action.former.note,
+        until_ms=action.former.until_ms,
     )
 
 

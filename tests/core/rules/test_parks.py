@@ -232,3 +232,11 @@ def test_the_reason_for_undoing_a_repeat_does_not_become_that_of_the_action(stat
     actions = [*namespace.drains.values(), *namespace.cordons.values()]
     assert [(one.reason, one.by, one.until_ms) for one in actions] == [("why", "ops", None)] * 2
     assert (shard_record(state, "0").note, ends(state)) == ("why", {})
+
+
+def test_a_repeat_that_only_added_a_reason_can_be_undone(state):
+    state.format = ACTION_DETAILS_FORMAT
+    apply_ok(state, replace(park(), note=""))
+    apply_ok(state, park())
+    apply_ok(state, undo_last(state))
+    assert (shard_record(state, "0").fate, shard_record(state, "0").note) == (Fate.PARKED, "")
