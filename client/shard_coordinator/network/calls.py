@@ -417,10 +417,12 @@ def shards(
     )
 
 
-def wakes(namespace: str, *, limit: int, page: str | None) -> Call[views.WakesPage]:
-    """Get one page of sleeping keys."""
+def wakes(
+    namespace: str, *, limit: int, page: str | None = None, key: str | None = None
+) -> Call[views.WakesPage]:
+    """Get one page of sleeping keys. With `key`, it has at most that one."""
     call = read_from_leader(f"{namespace_path(namespace)}/wakes", views.WakesPage)
-    return call.with_query(limit=limit, page=page)
+    return call.with_query(limit=limit, page=page, shard=key)
 
 
 def shard(namespace: str, key: Key, at: str | None = None) -> Call[views.ShardView]:

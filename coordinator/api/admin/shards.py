@@ -32,6 +32,7 @@ from coordinator.core.queries.explain import explain
 from coordinator.core.queries.failures import error_pattern, last_error, shown_note
 from coordinator.core.queries.shard_health import Health, health_of
 from coordinator.core.queries.status import shard_stats
+from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 from shard_coordinator.views import NotThere, ShardErrorView, ShardThen, Strike
 
@@ -127,11 +128,16 @@ def find_shard(ctx: RequestContext[Any]) -> Shard:
     return shard
 
 
+def asleep_until_ms(namespace: NamespaceState, key: str) -> int | None:
+    """Return the time of the key's wake, or None if it is not asleep."""
+    wake = namespace.wakes.by_key.get(key)
+    return None if wake is None or key in namespace.shards else wake.at_ms or 0
+
+
 def require_awake(ctx: RequestContext[Any]) -> None:
     """Raise `shard_not_found` with the time of the wake, if the requested key is asleep."""
-    wake = ctx.namespace.wakes.by_key.get(ctx.key)
-    if wake is not None and ctx.key not in ctx.namespace.shards:
-        until = timestamp(wake.at_ms or 0)
+    if (wake_ms := asleep_until_ms(ctx.namespace, ctx.key)) is not None:
+        until = timestamp(wake_ms)
         detail = f"shard {ctx.key!r} is asleep until {until}; a router's lookup starts it earlier"
         raise ApiError("shard_not_found", detail)
 

@@ -44,7 +44,6 @@ async def test_pages_are_in_the_order_of_time_and_outlast_a_deletion(
 @pytest.mark.parametrize(
     "line",
     [
-        "shard show b",
         "job run sync b",
         "job run sync b --dry-run",
         "shard move b --to e1",
@@ -58,3 +57,13 @@ async def test_a_command_that_needs_a_shard_says_until_when_the_key_sleeps(shard
     assert result.status == 3
     assert f"'b' is asleep until {SOON}" in result.err
     assert "`shardctl shard wakes`" in result.err
+
+
+@pytest.mark.usefixtures("operator")
+async def test_show_has_the_time_of_a_sleeping_key(shardctl):
+    result = await shardctl("shard show a/ü -o json")
+    assert result.status == 0
+    assert json.loads(result.out) == {"key": "a/ü", "state": "asleep", "asleep_until": SOON}
+    assert SOON in (await shardctl("shard show b")).out
+    missing = await shardctl("shard show c")
+    assert (missing.status, "'c' does not exist" in missing.err) == (3, True)

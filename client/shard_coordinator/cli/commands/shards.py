@@ -10,6 +10,7 @@ from typing import Any, Final, Literal
 import click
 import msgspec
 
+from shard_coordinator import errors
 from shard_coordinator._support.parsing.keys import find_table_line
 from shard_coordinator._support.parsing.text import MARK_PROBLEM, decode_text, find_marked, line_of
 from shard_coordinator.admin.shard_list import each_shard, page_size
@@ -219,6 +220,14 @@ async def wakes(session: Session, *, limit: int | None, page: str | None) -> Non
     session.print_list(msgspec.json.encode({"wakes": rows}), WAKES)
 
 
+async def _find_wake(session: Session, key: str) -> dict[str, str] | None:
+    try:
+        body = await session.fetch(calls.wakes(session.namespace, limit=1, key=key))
+    except errors.NotFound:  # the namespace is missing, or the nodes are older than wakes
+        return None
+    return next(iter(msgspec.json.decode(body)["wakes"]), None)
+
+
 @command(shard, "show", aliases=("inspect",), can_watch=True)
 @_key_options
 @click.option(
@@ -227,9 +236,16 @@ async def wakes(session: Session, *, limit: int | None, page: str | None) -> Non
 async def show(session: Session, key: str | None, key_option: str | None, at: str | None) -> None:
     """Show a shard's owner, load and history, and explain its placement.
 
-    For a sleeping key, print the time of its wake, and exit with 3.
+    For a sleeping key, show the time of its wake.
     """
-    body = await session.fetch(calls.shard(session.namespace, _resolve_key(key, key_option), at))
+    key = _resolve_key(key, key_option)
+    try:
+        body = await session.fetch(calls.shard(session.namespace, key, at))
+    except errors.NotFound:
+        if (wake := await _find_wake(session, key)) is None:
+            raise
+        session.print_item(msgspec.json.encode({"key": key, "state": "asleep"} | wake), "key")
+        return
     if not session.is_table:
         session.print_item(body, "key")
         return
