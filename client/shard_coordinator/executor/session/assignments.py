@@ -58,6 +58,7 @@ _STALE_RESPONSES_MAX: Final = 3
 # Acknowledgements per request. This keeps the body under the API's 1 MiB limit with the longest
 # keys and errors.
 ACKS_MAX: Final = 200
+_BEFORE_RELEASE: Final = (Outcome.FINISHED, Outcome.FAILED)  # a deregistration would not say these
 
 
 class PollTiming(NamedTuple):
@@ -303,7 +304,7 @@ class AckSender:
     async def flush_confirmations(self) -> None:
         """Wait until all that must precede the releases has been sent, unless a request fails."""
         while not self._failures and (
-            self._clean_stops or self._ends or any(o is Outcome.FINISHED for o, _ in self._pending)
+            self._clean_stops or self._ends or any(o in _BEFORE_RELEASE for o, _ in self._pending)
         ):
             self._has_reported.clear()
             await self._has_reported.wait()

@@ -559,6 +559,10 @@ class Reconciler:
         return self._stop(shard) if shard.is_wait_over(now) else []
 
     def _converge_failed(self, shard: LocalShard, now: float, *, is_new_set: bool) -> list[Action]:
+        if shard.phase is Phase.BACKING_OFF and self._is_handed_back(shard):
+            # This releases it too. After a plain release, the leader must assume that it has run.
+            del self._shards[shard.key]
+            return self._ack_failed(shard)
         assignment = self._assignment(shard.key)
         is_same = assignment == (shard.epoch, "run") or (
             shard.phase is Phase.FAILED and assignment == (shard.epoch, "prepare")
@@ -575,6 +579,12 @@ class Reconciler:
         shard.phase, shard.is_revoked = Phase.STARTING, False
         shard.must_restart = False
         return [Start(shard.key, shard.epoch)]
+
+    def _is_handed_back(self, shard: LocalShard) -> bool:
+        """Whether a release or this executor's exit is about to end the shard's assignment."""
+        epoch, state = self._assignment(shard.key) or (0, None)
+        is_ending = state == "release" or (state == "run" and self._stops_all)
+        return is_ending and epoch == shard.epoch and not shard.is_orphan
 
     def _assignment(self, key: str) -> tuple[int, DesiredState] | None:
         return None if self._assigned is None else self._assigned.entries.get(key)

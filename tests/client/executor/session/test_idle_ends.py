@@ -167,6 +167,28 @@ async def test_a_key_that_has_never_started_goes(fault):
         await service.until_all_have_ended()
 
 
+@pytest.mark.parametrize("has_successor", [True, False])
+@pytest.mark.parametrize("is_first_assignment", [True, False])
+async def test_a_key_goes_although_its_owner_left_between_two_attempts(
+    is_first_assignment, has_successor
+):
+    async with outbox_service(wakes=False, idle_timeout_s=40) as service:
+        cluster, reconciler = service.cluster, service.workers["a"][0]._components.runner.reconciler
+        service.is_database_down = True
+        async with cluster.router() as router:
+            await router.lookup("typo")
+        if not is_first_assignment:
+            await cluster.until(lambda: service.namespace.never_started.epochs)
+            await cluster.until(lambda: not reconciler.is_assigned("typo"))
+        await cluster.until(lambda: reconciler.is_assigned("typo"))
+        if has_successor:
+            await service.add("b", idle_timeout_s=40)
+        await service.workers.pop("a")[0].leave()
+        await cluster.elect()
+        await service.add("c", idle_timeout_s=40)
+        await service.until_all_have_ended()
+
+
 @pytest.mark.parametrize("end", ["leave", "evict"])
 async def test_a_key_that_has_started_between_two_heartbeats_stays(end):
     async with outbox_service(wakes=False, idle_timeout_s=40) as service:
