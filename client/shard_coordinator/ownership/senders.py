@@ -56,8 +56,9 @@ def _run_of_another_shard(shards: Iterable[OwnedShard | None]) -> RunContext | N
 
 async def _apart_from[T](sender: RunContext | None, handle: Callable[[], Awaitable[T]]) -> T:
     """Pass a cancellation on, unless a stop has ended the sender's run or interrupted its work."""
-    if isinstance(sender, ShardTaskScope):
-        sender.note_other_shard()
+    run: object = sender
+    if isinstance(run, ShardTaskScope):
+        run.note_other_shard()
     uses = [use for work in open_work() if (use := work.use) is not None and not use.is_counted]
     with awaiting_tasks():
         context = contextvars.copy_context()
