@@ -38,8 +38,8 @@ class Answer(NamedTuple):
     stage: int
     has_mark: bool
     address: str = ""
-    is_replaced: bool = False
-    """Its file was where this process's is now, so it would have this one after a restart."""
+    may_return: bool = True
+    """Whether a refusal must outlast that process, which may restart with its file and its keys."""
 
 
 class FileVerdict:
@@ -70,7 +70,7 @@ class FileVerdict:
         `stage` is this process's from before it asked. `is_complete` says that all have answered.
         """
         if deciding is not None and not deciding.has_mark:
-            if deciding.stage >= Stage.SERVING and not deciding.is_replaced:
+            if deciding.stage >= Stage.SERVING and deciding.may_return:
                 self._refused_at = self._clock()
             self._set_stage(Stage.REFUSED)
         elif deciding is not None and deciding.stage == Stage.SETTLED:

@@ -57,6 +57,7 @@ class StateFile(FileVerdict, Participant):
         self._runner: Final = components.runner
         self._mark: str | None = None
         self._peer_mark = ""
+        self._is_tentative = False
         self._has_peer_mark: Final = asyncio.Event()
 
     async def begin(self, profile: ExecutorProfile) -> bool:
@@ -89,8 +90,9 @@ class StateFile(FileVerdict, Participant):
         with contextlib.suppress(Exception), self._open_marks() as marks:  # a load reports it
             if marks is not None:
                 has_mark = await asyncio.wait_for(marks.has(mark), _CALL_S)
-                is_replaced = not has_mark and marks.is_from_same_place(mark)
-                return Answer(Stage.SETTLED, has_mark, is_replaced=is_replaced)
+                # A peer whose file was in this one's place would open this one at its restart.
+                may_return = not (has_mark or self._is_tentative or marks.is_from_same_place(mark))
+                return Answer(Stage.SETTLED, has_mark, may_return=may_return)
         return None
 
     def _take(self, answer: Answer | None, *, is_complete: bool) -> None:
@@ -111,6 +113,7 @@ class StateFile(FileVerdict, Participant):
             return  # its list of keys, which it is still reading, decides who its peers are
         if response.file_mark:
             self._peer_mark = response.file_mark
+            self._is_tentative = response.file_mark_is_tentative
             self._has_peer_mark.set()
         elif heartbeat.status == "active" or self._stage is Stage.REFUSED:
             # The leader ranks only active executors, so two whose refusals end see each other.

@@ -329,6 +329,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     cut_off_cause: str = ""  # with `is_cut_off`
     retry: list[EpochRef] = []  # failing shards whose task restarts without its delay
     file_mark: str = ""  # the `FILE_MARK_LABEL` of the peer whose SQLite file it must share
+    file_mark_is_tentative: bool = False  # that peer may have another list of keys
     ticket_digests: list[str] = []  # with `call_address`; see `call_tickets`
 
 

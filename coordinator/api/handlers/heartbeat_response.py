@@ -14,7 +14,7 @@ from coordinator.core.model.types import CallKeys, ExecutorStatus, NamespaceKind
 from coordinator.core.model.wakes import ASLEEP_MAX
 from coordinator.core.moves.decisions.idle_places import needs_room
 from coordinator.core.ownership.decisions.key_lists import listed_elsewhere
-from coordinator.core.queries.state_files import FILE_MARK_LABEL, deciding_file_mark
+from coordinator.core.queries.state_files import FILE_MARK_LABEL, PeerMark, deciding_file_mark
 from coordinator.core.tracking.heartbeat import Heartbeat
 from coordinator.core.tracking.in_flight import wants_start_reports
 from coordinator.leader.heartbeats import HeartbeatResult
@@ -51,6 +51,7 @@ def heartbeat_response(
     name, policy = heartbeat.executor, state.info.policy
     has_file = FILE_MARK_LABEL in heartbeat.body.labels
     digest = heartbeat.body.key_list.digest if heartbeat.body.key_list else ""
+    peer = deciding_file_mark(state, name, soft.key_lists, digest) if has_file else PeerMark()
     response = replace(
         _FEATURES,
         lease_ttl_s=policy.lease_ttl_s,
@@ -68,7 +69,8 @@ def heartbeat_response(
         idle_shard_ttl_s=policy.idle_shard_ttl_s or UNSET,
         report_interval_s=soft.reports.interval_s(state, name),
         release_timeout_s=policy.handoff.release_timeout_s,
-        file_mark=(has_file and deciding_file_mark(state, name, soft.key_lists, digest)) or UNSET,
+        file_mark=peer.mark or UNSET,
+        file_mark_is_tentative=peer.is_tentative or UNSET,
         ticket_digests=_ticket_digests(state.info.call_keys, heartbeat.profile.call_address),
         regressions=count_regressions(state, soft, name) or UNSET,
     )

@@ -98,6 +98,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     file_mark: str | UnsetType = UNSET
     """If you send the label `shard-coordinator.file-mark`, that of the peer whose SQLite file you
     must share. If your file lacks this mark, start no shards, and report `leaving`."""
+    file_mark_is_tentative: bool | UnsetType = UNSET
+    """True if that peer's list of keys is not known, so that it may not be a peer at all."""
     ticket_digests: list[str] | UnsetType = UNSET
     """With `call_address`: the digests of the tickets with which routers may call this executor."""
 

@@ -67,6 +67,31 @@ async def test_executors_with_separate_lists_may_have_separate_files(fleet, capl
     assert "store_not_shared" not in caplog.text
 
 
+async def test_an_election_does_not_make_them_wait_for_a_restart(fleet):
+    await fleet.start_with_values("a")
+    await fleet.cluster.advance(3)
+    await fleet.cluster.elect()
+    other = await fleet.start("b", "other.db", keys=["site-b"])
+    await fleet.cluster.until(lambda: other.owned("site-b"), within_s=10)
+
+
+async def test_nor_does_a_peer_with_another_list_that_is_leaving(fleet, caplog):
+    store = SqlStore(fleet.folder / "state.db", default=0)
+    first = Executor(fleet.cluster.endpoints, namespace="test", keys=KEYS, state=store)
+
+    @first.task
+    async def stop_slowly(shard):
+        with shard.in_use():
+            await asyncio.sleep(4)
+
+    await fleet.values(await fleet.stack.enter_async_context(first))
+    leaving = asyncio.create_task(first.leave())
+    await fleet.cluster.advance(0.5)
+    other = await fleet.start("b", "other.db", keys=["site-b"])
+    await fleet.cluster.until(lambda: other.owned("site-b") and leaving.done(), within_s=10)
+    assert "store_not_shared" not in caplog.text
+
+
 async def test_they_also_run_if_they_start_together(fleet):
     starts = [fleet.start(name, f"{name}.db", keys=[name]) for name in "ab"]
     executors = [await start for start in starts]

@@ -13,7 +13,7 @@ def join(state, name, *labels, **profile):
 
 
 def marks(state, names):
-    return [deciding_file_mark(namespace_of(state), name, KeyLists(), "") for name in names]
+    return [deciding_file_mark(namespace_of(state), name, KeyLists(), "").mark for name in names]
 
 
 def test_an_owner_decides_and_otherwise_the_oldest():
@@ -33,6 +33,14 @@ def test_a_refused_executor_and_one_with_other_labels_or_without_a_mark_decide_n
     assert marks(state, ["refused"]) == [""]
     join(state, "new")
     assert marks(state, ["paid", "refused", "new"]) == ["", "new", ""]
+
+
+def test_a_mark_is_tentative_if_only_the_peers_list_is_unknown():
+    state = state_without_executors(shards=1)
+    for name in "ab":
+        join(state, name)
+    found = [deciding_file_mark(namespace_of(state), "b", KeyLists(), one) for one in ("", "list")]
+    assert found == [("a", False), ("a", True)]
 
 
 def test_the_kit_sends_this_label():

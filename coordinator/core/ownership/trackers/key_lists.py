@@ -33,6 +33,8 @@ class KeyLists:
         """By executor, the keys that it has dropped. Tracked only while some list is stale."""
         self._digests: dict[str, str] = {}
         """By executor."""
+        self._digests_of_leaving: dict[str, str] = {}
+        """By executor. Only `digest_of` reads them."""
         self._members: dict[str, set[str]] = {}
         """By digest."""
         self._unlisted: dict[str, set[str]] = {}
@@ -44,6 +46,8 @@ class KeyLists:
         name, report = heartbeat.executor, heartbeat.body.key_list
         if report is None or heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.forget(name)
+            if report is not None:
+                self._digests_of_leaving[name] = report.digest
             return
         if report.is_stale and not report.digest:
             if name not in self.unread:
@@ -89,12 +93,13 @@ class KeyLists:
         lacked, had = self._unlisted[digest], self._had[executor]
         return {key for key in namespace.owned(executor) if key not in lacked or key in had}
 
-    def has_another(self, executor: str, digest: str) -> bool:
-        """Whether the executor is known to have another list than the one with this digest."""
-        return bool(digest) and self._digests.get(executor, digest) != digest
+    def digest_of(self, executor: str) -> str:
+        """Return the digest of the executor's list, or "" if it has none or has not reported it."""
+        return self._digests.get(executor) or self._digests_of_leaving.get(executor, "")
 
     def forget(self, executor: str) -> None:
         """Drop an executor's list."""
+        self._digests_of_leaving.pop(executor, None)
         if executor in self.unread:
             self.unread.remove(executor)
             self._bans = None
