@@ -19,7 +19,7 @@ VALUE_BYTES_MAX: Final = 16 << 20  # a value delays the other calls of its link
 FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
 FRAME_BYTES: Final = 128  # counted for each frame beside its value
 BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX + (4 << 20)
-TICKETS_MAX: Final = 4
+TICKETS_MAX: Final = 4  # of one router; a node or an owner may still be at an earlier key
 
 
 class Ask(Struct, array_like=True, tag=0, gc=False):

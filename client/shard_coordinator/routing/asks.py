@@ -37,7 +37,7 @@ _EXPIRY_GAP_S: Final = 0.01  # each search for expired calls reads all of them
 # Of one `ask_many`, so that it cannot overload an owner by itself, or hold the event loop for long.
 _OPEN_CALLS_MAX: Final = 2_000
 _OPEN_BYTES_MAX: Final = 64 << 20
-_KEY_CHARS_MAX: Final = 1_024  # more than the nodes allow
+_KEY_BYTES_MAX: Final = 1_024  # more than the nodes allow
 _UNASSIGNED: Final = "the key has no known owner; check that an executor of its namespace runs"
 _NO_PORT: Final = RoutedExecutor()
 _NO_OWNER: Final = Owner(key="", executor="", epoch=0)
@@ -263,7 +263,7 @@ class Asker:
         if owner is not None and owner.epoch:
             address = self._table.executors().get(owner.executor, _NO_PORT).call_address
             link = self._links.open_link(address)
-        elif len(key.encode()) > _KEY_CHARS_MAX:  # a fallback fleet has an owner for any text
+        elif len(key.encode()) > _KEY_BYTES_MAX:  # a fallback fleet has an owner for any text
             raise ValueError(f"the key {key[:64]!r}... is too long")
         value = encode_value(request)
         call = _Call(group, key, Ask(0, group.method.name, key, value, 0.0, True, None))

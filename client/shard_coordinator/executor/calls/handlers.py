@@ -39,7 +39,7 @@ _log: Final = logging.getLogger("shard_coordinator.executor")
 
 _HELD_BYTES_MAX: Final = 256 << 20  # of the requests in progress
 _REFUSAL_MARGIN_S: Final = 1.0  # so that a refusal reaches its caller before the deadline
-_WAIT_MAX_S: Final = 86_400.0
+_WAIT_MAX_S: Final = 86_400.0  # a caller's timeout may be infinite, and a timer may not
 _NOT_HERE: Final = "the shard does not run there"
 _CANCELLED: Final = Outcome.UNKNOWN, "the handler was cancelled"
 _NOT_THERE: Final = Outcome.REJECTED, _NOT_HERE
