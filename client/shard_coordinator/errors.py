@@ -175,6 +175,7 @@ class Misdirected(ShardCoordinatorError):
     """A request reached a process that does not own the shard."""
 
     _is_from_kit = False  # see `ownership/requests.py`
+    _is_temporary = False  # see `ownership/work.py`
 
 
 class LeaseLost(ShardCoordinatorError):

@@ -100,8 +100,8 @@ class Switchboard:
         If either raises `Misdirected`, the request is retried with the next owner until `timeout_s`
         passes, and then `TimedOut` is raised. Other errors propagate. In an open namespace, an
         unknown shard is created. If the kit refuses a step of `here` after an earlier one has
-        succeeded, the error is `OutcomeUnknown`. A `Misdirected` that `here` itself raises
-        propagates if its shard still takes requests.
+        succeeded, the error is `OutcomeUnknown`. While its own shard takes requests, a
+        `Misdirected` from `here` propagates, unless a store has deleted or lost the key's value.
 
         `here` counts as running work. A long poll should return the shard, and wait afterwards.
         """

@@ -132,7 +132,7 @@ class Request(Work):
         if takes_requests(self.shard):
             return
         if not (self.shard.may_act() and admits(self.activity, rank_of_local_call())):
-            raise refusal(f"shard {self.shard.key!r} has just stopped")
+            raise refusal(f"shard {self.shard.key!r} has just stopped", is_temporary=True)
 
     def returning[T](self, result: T) -> T:
         """Pass on a handler's result. One that returns its shard has only looked it up."""

@@ -49,11 +49,19 @@ def note_step() -> None:
         work.has_step = True
 
 
-def refusal(detail: str) -> Misdirected:
-    """Return the error with which the kit refuses something that running work has asked for."""
+def refusal(detail: str, *, is_temporary: bool = False) -> Misdirected:
+    """Return the error with which the kit refuses something that running work has asked for.
+
+    It `is_temporary` if the same request may succeed next time, even on the same run of its shard.
+    """
     error = Misdirected(detail)
-    error._is_from_kit = True  # noqa: SLF001 - internal to the kit
+    error._is_from_kit, error._is_temporary = True, is_temporary  # noqa: SLF001 - internal
     return error
+
+
+def is_temporary_refusal(error: Misdirected) -> bool:
+    """Whether `refusal` has made the error with `is_temporary`."""
+    return error._is_temporary  # noqa: SLF001 - as above
 
 
 def is_refusal(error: BaseException | None) -> bool:

@@ -17,7 +17,7 @@ from shard_coordinator._support.waiters import Waiters, wait_for_any_change
 from shard_coordinator.network import proxies
 from shard_coordinator.ownership.requests import Request, takes_requests
 from shard_coordinator.ownership.senders import call_handler
-from shard_coordinator.ownership.work import is_refusal, note_step
+from shard_coordinator.ownership.work import is_temporary_refusal, note_step
 from shard_coordinator.routing.table import Owner, RoutingTable
 
 if TYPE_CHECKING:  # a process that only routes need not load what a shard needs
@@ -169,14 +169,14 @@ class Attempts:
             target = on_loop(self._next())
 
     def _rejecting_owner(self, target: Shard | Owner, error: errors.Misdirected) -> Owner:
-        """Raises the program's own error if its local shard still takes requests.
+        """Raises the error if the local shard still takes requests, unless that error is temporary.
 
-        That error is about something else, such as a second key. To call `here` again would repeat
+        It is then about something else, such as a second key. To call `here` again would repeat
         what it has done until the timeout.
         """
         if isinstance(target, Owner):
             return target
-        if not is_refusal(error) and takes_requests(target):
+        if not is_temporary_refusal(error) and takes_requests(target):
             raise error
         return cast("LocalExecutor", self._routes.local).as_owner(target)
 

@@ -67,7 +67,7 @@ class KeyShard(Shard):
             saved = before or entry.saved
             if entry.phase is Phase.ENDED and saved != DELETION and self._snapshot(saved) != saved:
                 text = f"this block's change to key {entry.key!r} is not saved: {entry.error}"
-                raise refusal(text) from entry.error
+                raise refusal(text, is_temporary=True) from entry.error
 
     def _snapshot(self, previous: bytes | None = None) -> bytes | None:
         try:

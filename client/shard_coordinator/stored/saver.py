@@ -583,7 +583,7 @@ def unsaved_reason(entry: Entry) -> Exception:
 
 def deleted_error(entry: Entry) -> Exception:
     """Return the error for a use of a key that has been deleted."""
-    return refusal(f"key {entry.key!r} was deleted")
+    return refusal(f"key {entry.key!r} was deleted", is_temporary=True)
 
 
 def _unsaved_text(entry: Entry) -> str:

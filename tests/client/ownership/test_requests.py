@@ -18,6 +18,7 @@ from shard_coordinator import (
     Switchboard,
     TimedOut,
 )
+from shard_coordinator.ownership.work import refusal
 from shard_coordinator.testing import LocalCluster
 
 pytestmark = [pytest.mark.heavy, pytest.mark.usefixtures("virtual_time")]
@@ -182,11 +183,16 @@ async def test_the_programs_own_rejection_is_repeated_even_after_a_step(service,
     assert (await service.send(way, handle), service.runs) == ("delivered", 2)
 
 
-async def test_a_local_call_is_not_repeated_if_a_second_key_is_elsewhere(service):
-    async def handle(_shard):
+@pytest.mark.parametrize("cause", ["second key", "is not owned", "is not the loaded"])
+async def test_a_local_call_is_not_repeated_for_a_rejection_that_would_recur(service, cause):
+    async def handle(shard):
+        if cause == "is not owned":
+            await service.board.owned("second key")
+        elif cause == "is not the loaded":
+            Stored(service._load, service._save).held(shard)
         raise Misdirected("second key")
 
-    with pytest.raises(Misdirected, match="second key"):
+    with pytest.raises(Misdirected, match=cause):
         await service.send("call", handle)
     assert service.runs == 1
 
@@ -202,9 +208,9 @@ async def test_a_local_call_that_rejects_its_ending_shard_is_repeated(service):
 
 
 async def test_a_local_call_that_is_always_rejected_backs_off_and_times_out(service):
-    async def handle(shard):
+    async def handle(_shard):
         assert service.runs < 100
-        Stored(service._load, service._save).held(shard)  # not the executor's `state`
+        raise refusal("the key is being deleted", is_temporary=True)
 
     with pytest.raises(TimedOut, match="rejected the request"):
         await service.send("call", handle)
