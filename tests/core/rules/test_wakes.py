@@ -14,6 +14,7 @@ from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Claim, NamespaceKind
 from coordinator.core.model.wakes import Wake
+from coordinator.core.queries.conditions.wakes import wake_late_s
 from coordinator.core.rules import wakes as wake_rules
 from coordinator.store.codec import FORMATS, NotReadableYetError, encode_snapshot
 from tests.core import command_builders as cmd
@@ -143,6 +144,13 @@ def test_finishing_cancels_the_wake(was_reported_idle):
     assert ("k" in namespace_of(state).shards, times(state)) == (False, {})
 
 
+def test_a_pinned_shard_that_cannot_finish_keeps_its_wake():
+    state = start(asleep(), "k")
+    apply_ok(state, cmd.pin("k", "e1"))
+    apply_ok(state, report(state, is_idle=False, needs_confirmation=False, cancels_wakes=True))
+    assert (shard_record(state, "k").fate, times(state)) == (None, {"k": LATER_MS})
+
+
 def test_a_deleted_key_is_not_woken_by_a_command_that_was_planned_before():
     state = asleep()
     apply_ok(state, cmd.retire("k"))
@@ -186,6 +194,13 @@ def test_a_standby_takes_the_time_of_the_backup():
     apply_ok(state, begin)
     restore(state, (("k", Wake(2 * LATER_MS)),))
     assert times(state) == {"k": 2 * LATER_MS}
+    assert wake_late_s(namespace_of(state), 3 * LATER_MS) == 0
+
+
+def test_a_restore_drops_the_jobs_of_a_key_without_a_shard_or_a_wake():
+    state = asleep()
+    restore(state, jobs=(("gone", JOBS[0]),))
+    assert (namespace_of(state).jobs, times(state)) == ({}, {"k": LATER_MS})
 
 
 def test_an_import_cannot_add_wakes_without_limit(monkeypatch):
