@@ -5,24 +5,22 @@ tenant, which the next shard's call must not see. It may also keep its connectio
 then connect at every call if each had a new context. A context for each shard would hold a
 connection for each shard.
 
-Both kinds of function read the variable and then set it, so only the value tells them apart. Data,
-such as a name, an ID or a record of those, ends with its call. An object that is equal only to
-itself, such as a connection, stays with the thread or task, and so does whatever contains one.
+Both kinds of function read the variable and then set it, so only the value tells them apart. A
+value stays with the thread or task if it can be closed, or holds something that can. All others end
+with their call, because a needless connection costs less than another shard's tenant.
 """
 
-import enum
 import threading
-from collections import deque
 from collections.abc import Awaitable, Callable, Iterable
 from contextvars import Context, ContextVar, copy_context
 from itertools import islice
-from types import NoneType
 from typing import Any, Final
 
 from shard_coordinator._support.user_code.stepped import Stepped
 from shard_coordinator.ownership.shard import Shard
 
-_PARTS_MAX: Final = 1000  # a value with more parts, or with a cycle, stays
+_DEPTH: Final = 2  # Django has its cache clients in a dict, in an object
+_PARTS_MAX: Final = 32  # that are looked at in one value; a program has few connections
 
 
 class _Kept:
@@ -41,7 +39,7 @@ class _Kept:
         self._values = {
             variable: value
             for variable, value in context.items()
-            if value is not inherited.get(variable) and not _is_data(value)
+            if value is not inherited.get(variable) and _has_connection(value, _DEPTH)
         }
 
 
@@ -78,24 +76,21 @@ async def _awaited[T](result: Awaitable[T]) -> T:
     return await result
 
 
-def _is_data(value: object) -> bool:
+def _has_connection(value: object, depth: int) -> bool:
     """Run none of the value's own code, which could load a lazy object."""
-    parts = [value]
-    for part in parts:
-        kind = type(part)
-        if issubclass(kind, NoneType | enum.Enum | Shard):
-            continue
-        if kind.__eq__ is object.__eq__ or callable(part) or len(parts) > _PARTS_MAX:
-            return False
-        parts += islice(_parts_of(part), _PARTS_MAX)
-    return True
+    if hasattr(type(value), "close") or hasattr(type(value), "aclose"):
+        return True
+    if not depth or type(value) is Shard:  # which has parts that can be closed
+        return False
+    return any(_has_connection(part, depth - 1) for part in islice(_parts_of(value), _PARTS_MAX))
 
 
 def _parts_of(value: Any) -> Iterable[object]:
     if issubclass(type(value), dict):
         return dict.values(value)
-    for container in (list, tuple, set, frozenset, deque):
+    for container in (list, tuple):
         if issubclass(type(value), container):
             return container.__iter__(value)
-    attributes = object.__getstate__(value)
-    return () if attributes is None else (attributes,)
+    state: Any = object.__getstate__(value)  # its `__dict__`, or a pair of that and its slots
+    dicts = state if isinstance(state, tuple) else (state,)
+    return [part for one in dicts if one for part in one.values()]

@@ -2,6 +2,7 @@
 
 import contextvars
 import dataclasses
+import io
 import sqlite3
 import uuid
 
@@ -16,6 +17,11 @@ variable = contextvars.ContextVar("variable", default=None)
 @dataclasses.dataclass(slots=True)
 class Record:
     value: object
+
+
+class Row:
+    def __init__(self, key):
+        self.key, self.state, self.itself = key, object(), self
 
 
 async def load_and_save_three_shards(kind, note):
@@ -42,12 +48,14 @@ async def load_and_save_three_shards(kind, note):
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
-async def test_each_call_begins_without_the_last_tenant(kind):
+@pytest.mark.parametrize("form", ["text", "dict", "row"])
+async def test_each_call_begins_without_the_last_tenant(kind, form):
     seen = []
 
     def note(shard):
         seen.append(variable.get())
-        variable.set({"key": shard.key, "shard": shard, "user": Record([uuid.uuid4(), None])})
+        record = {"key": shard.key, "shard": shard, "user": Record([uuid.uuid4(), None])}
+        variable.set({"text": shard.key, "dict": record, "row": Row(shard.key)}[form])
 
     await load_and_save_three_shards(kind, note)
     assert seen == [None] * 6
@@ -55,7 +63,9 @@ async def test_each_call_begins_without_the_last_tenant(kind):
 
 # Each async `load` has a task of its own, so only the saves can share a connection.
 @pytest.mark.parametrize(("kind", "count"), [("plain", 1), ("async", 4)])
-@pytest.mark.parametrize("wrap", [Record, lambda one: {"db": one}], ids=["record", "dict"])
+@pytest.mark.parametrize(
+    "wrap", [Record, Row, lambda one: Record({"db": one})], ids=["slots", "object", "nested"]
+)
 async def test_a_connection_is_reused(kind, count, wrap):
     connections = []
 
@@ -75,7 +85,7 @@ async def test_a_connection_that_was_given_up_does_not_come_back():
 
     def connect_or_give_up(_shard):
         seen.append(variable.get() is not None)
-        variable.set(None if seen[-1] else object())
+        variable.set(None if seen[-1] else io.StringIO())
 
     await load_and_save_three_shards("plain", connect_or_give_up)
     assert seen == [False, True] * 3
