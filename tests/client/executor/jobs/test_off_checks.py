@@ -121,6 +121,28 @@ async def test_the_last_appointment_runs_although_none_follows_it(site, cron, fa
     assert await runs_within(site, 2 * DAY) == failures + 1
 
 
+async def test_a_check_for_the_next_run_drops_no_retry_of_the_last(site):
+    setting = Setting("0,30 9 * * *")
+    site.fails = lambda *_: setting.reads < 3
+    await start(site, cron=setting.read)
+    await site.cluster.run_jobs(HOUR)
+    setting.value = None
+    await site.cluster.run_jobs(HOUR)
+    assert [due.minute for due in site.done["a"]] == [0]
+
+
+async def test_no_check_begins_while_a_run_waits_for_a_slot(site):
+    setting = Setting("11 8 * * *")
+    site.duration_s = lambda *_: 20
+    worker = site.worker("w", {"cron": "6 8 * * *"}, keys=[*"ab"], max_concurrent_jobs=2)
+    worker.job(cron=setting.read, name="report")(lambda _shard: None)
+    await site.enter(worker)
+    await site.cluster.run_jobs(355)
+    await site.cluster.advance(10)
+    assert (len(site.begun), setting.reads) == (1, 2)
+    await site.cluster.until(lambda: setting.reads == 4)
+
+
 @pytest.mark.heavy
 async def test_a_job_whose_runs_leave_no_gap_is_turned_off(site):
     setting = Setting(20)
