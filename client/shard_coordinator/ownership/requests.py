@@ -16,7 +16,7 @@ from typing import Final, Protocol
 
 from shard_coordinator._support.contexts import running_work
 from shard_coordinator._support.user_code.error_text import error_text
-from shard_coordinator.errors import Misdirected, OutcomeUnknown
+from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, Rank, Use
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import admits, rank_handler, rank_of_local_call
@@ -29,6 +29,10 @@ BATCH: Final = "batch"
 IN_USE: Final = "in_use"
 _BACKGROUND: Final = "background"
 _IN_CALLERS_CODE: Final = (SWITCHBOARD, BATCH, IN_USE)
+
+
+class _StoppedHalfway(OutcomeUnknown, LeaseLost):
+    """Ends a program's own block, whose code expects `LeaseLost` if a stop has cut it short."""
 
 
 class _State(Protocol):
@@ -155,7 +159,10 @@ class Request(Work):
         self.release()
         use.end_in(activity, error, now)
         if is_refused_halfway:
-            raise OutcomeUnknown(f"the request has done part of its work: {error}") from error
+            is_stopped = activity.is_wanted or activity.is_stopping
+            is_own_block = self.method in (IN_USE, _BACKGROUND)
+            kind = _StoppedHalfway if is_stopped and is_own_block else OutcomeUnknown
+            raise kind(f"the request has done part of its work: {error}") from error
 
     def _is_rejection(self, error: BaseException) -> bool:
         """The program's own `Misdirected` fails a call or a web request. Others are repeated."""

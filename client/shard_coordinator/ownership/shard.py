@@ -281,7 +281,8 @@ class Shard:
         A declared long poll can begin one more, because it may have taken an item.
 
         If a step inside a request's outermost block is refused after an earlier one has succeeded,
-        that block raises `OutcomeUnknown`, so that the request is not repeated.
+        that block raises `OutcomeUnknown`, so that the request is not repeated. During a stop, that
+        error is also a `LeaseLost`.
         """
         activity, around = self.activity, open_work()
         activity.blocks.has_any = True

@@ -11,6 +11,7 @@ import pytest
 
 from shard_coordinator import (
     Executor,
+    LeaseLost,
     Method,
     Misdirected,
     OutcomeUnknown,
@@ -391,3 +392,19 @@ async def test_a_task_gets_the_outcome_of_its_local_handler(outcome):
     async with task_that_sends(send) as cluster:
         await cluster.until(lambda: seen)
     assert seen == [(outcome, is_raised)]
+
+
+async def test_a_use_that_an_exit_cuts_raises_lease_lost_like_any_block(service):
+    async def change_slowly(shard):
+        async with service.store.use(shard) as stored:
+            stored.value.append("tea")
+            await asyncio.sleep(600)
+
+    await service.cluster.place({"k": "a"})
+    request = asyncio.create_task(change_slowly(service.executor.owned("k")))
+    await service.cluster.advance(1)
+    await service.executor.leave()
+    with pytest.raises(LeaseLost) as raised:
+        await request
+    assert isinstance(raised.value, OutcomeUnknown)
+    assert not isinstance(raised.value, Misdirected)
