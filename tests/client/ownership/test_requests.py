@@ -394,17 +394,31 @@ async def test_a_task_gets_the_outcome_of_its_local_handler(outcome):
     assert seen == [(outcome, is_raised)]
 
 
-async def test_a_use_that_an_exit_cuts_raises_lease_lost_like_any_block(service):
+async def test_a_use_that_its_closing_store_cuts_raises_lease_lost_like_any_block():
+    async def load(_shard, _key):
+        return []
+
+    async def save(_shard, _key, _value):
+        pass
+
+    async def hold_store(shard):
+        async with store.open(shard):
+            yield
+
     async def change_slowly(shard):
-        async with service.store.use(shard) as stored:
+        async with store.use(shard) as stored:
             stored.value.append("tea")
             await asyncio.sleep(600)
 
-    await service.cluster.place({"k": "a"})
-    request = asyncio.create_task(change_slowly(service.executor.owned("k")))
-    await service.cluster.advance(1)
-    await service.executor.leave()
-    with pytest.raises(LeaseLost) as raised:
-        await request
+    store = Stored(load, save)
+    async with LocalCluster() as cluster:
+        executor = cluster.executor("a")
+        executor.shard(hold_store)
+        async with executor:
+            await cluster.place({"k": "a"})
+            request = asyncio.create_task(change_slowly(executor.owned("k")))
+            await cluster.advance(1)
+        with pytest.raises(LeaseLost) as raised:
+            await request
     assert isinstance(raised.value, OutcomeUnknown)
     assert not isinstance(raised.value, Misdirected)
