@@ -293,3 +293,12 @@ def test_the_silent_set_matches_individual_checks() -> None:
             for ttl_s in TTLS_S:
                 silent = {name for name in NAMES if tracker.is_silent(name, ttl_s, now)}
                 assert tracker.silent(ttl_s, now) == silent, f"seed {seed}"
+
+
+def test_the_exit_of_an_unknown_incarnation_says_nothing_about_the_known_one() -> None:
+    tracker = tracker_with("a")
+    tracker.record_exit("a", "i0", now=1.0)
+    assert not tracker.has_exited("a", "i0")
+    assert not tracker.has_exited("a", "i1")
+    tracker.record_exit("a", "i1", now=1.0)
+    assert tracker.has_exited("a", "i1")
