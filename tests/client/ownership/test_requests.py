@@ -412,13 +412,15 @@ async def test_a_use_that_its_closing_store_cuts_raises_lease_lost_like_any_bloc
 
     store = Stored(load, save)
     async with LocalCluster() as cluster:
-        executor = cluster.executor("a")
+        executor, successor = cluster.executor("a"), cluster.executor("b")
         executor.shard(hold_store)
-        async with executor:
+        successor.shard(hold_store)
+        async with successor, executor:
             await cluster.place({"k": "a"})
             request = asyncio.create_task(change_slowly(executor.owned("k")))
             await cluster.advance(1)
-        with pytest.raises(LeaseLost) as raised:
-            await request
+            await cluster.operator().drain_executor("test", "a", reason="test")
+            with pytest.raises(LeaseLost) as raised:
+                await request
     assert isinstance(raised.value, OutcomeUnknown)
     assert not isinstance(raised.value, Misdirected)
