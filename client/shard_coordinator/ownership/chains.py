@@ -11,10 +11,11 @@ closed shard admits a call that ranks below some of its own work. Work thus wait
 lower rank, which excludes a cycle, even if clocks differ. And nothing enters at the shard's highest
 rank, so that rank keeps falling.
 
-Work waits for the calls of its own task, and is taken to wait for those of its threads. A call from
-another task that it has started is a *fork*. The work may await that, as with `gather`. Or it has
-sent its own key the next step, and such steps would be a chain without an end. Only asyncio's call
-graph could tell, and reading that can take exponential time.
+Work waits for the calls of its own task or thread. A task's work is also taken to wait for its
+threads, where a plain job or handler runs. A call from any other task or thread that the work has
+started is a *fork*. The work may await that, as with `gather`. Or it has sent its own key the next
+step, and such steps would be a chain without an end. Only asyncio's call graph could tell, and
+reading that can take exponential time.
 
 - `Router.ask` ranks a fork while its work runs. If a closed shard admits it for work of the same
   chain, its handler is *provisional*: the shard admits no further fork on its account. Work that
@@ -26,6 +27,7 @@ graph could tell, and reading that can take exponential time.
 
 import asyncio
 import contextvars
+import threading
 import time
 from typing import Any, Final
 
@@ -40,9 +42,12 @@ _waiting: Final = contextvars.ContextVar[_Waiting]("waiting_work", default=((), 
 
 def waiting_work() -> tuple[Work, ...]:
     """Return the work that waits for the running code, the outermost first."""
-    if not (around := open_work()) or (task := current_task()) is None:
+    if not (around := open_work()):
         return around
     waiting, only_task = _waiting.get()
+    if (task := current_task()) is None:
+        own_or_none = threading.get_ident(), None
+        return tuple(work for work in around if work.thread_id in own_or_none or work in waiting)
     if only_task is not None and only_task is not task:
         waiting = ()
     return tuple(work for work in around if work.task is task or work in waiting)

@@ -16,6 +16,7 @@ shard's state, which it can then change unseen. `requests.py` says what follows 
 
 import asyncio
 import logging
+import threading
 from typing import Any, Final, Self
 
 from shard_coordinator._support.contexts import running_work
@@ -85,6 +86,7 @@ class Work:
         "has_step",
         "inner",
         "task",
+        "thread_id",
         "use",
     )
 
@@ -102,6 +104,8 @@ class Work:
         self.has_step = False
         self.task: asyncio.Task[Any] | None = None
         """The task that has claimed it."""
+        self.thread_id: int | None = None
+        """The thread that has claimed it, if no task has."""
         self._blocks_ended, self._blocks_s = 0, 0.0
 
     def claim(self) -> None:
@@ -109,6 +113,8 @@ class Work:
         running_work.set(self.around + (self,))  # noqa: RUF005 - faster, and each block does it
         loop = running_loop()
         self.task = None if loop is None else asyncio.current_task(loop)
+        if self.task is None:
+            self.thread_id = threading.get_ident()
         for outer in self.around:
             if outer.inner is not None:
                 outer.inner.add(self)

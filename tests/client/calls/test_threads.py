@@ -1,9 +1,12 @@
 """Plain handlers, and the blocking classes."""
 
 import asyncio
+import contextlib
+import contextvars
 import math
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
@@ -13,6 +16,7 @@ from shard_coordinator import (
     Method,
     Overloaded,
     Router,
+    TimedOut,
     Unavailable,
     blocking,
 )
@@ -140,3 +144,41 @@ async def test_a_closed_shard_takes_the_call_that_its_thread_waits_for(cluster, 
         return inner
 
     assert await asyncio.to_thread(program) == ["x"]
+
+
+@pytest.mark.asyncio(loop_scope="session")
+@pytest.mark.parametrize("entry", ["call", "call_many"])
+async def test_a_closed_shard_takes_no_local_call_from_a_thread_that_a_plain_request_starts(
+    cluster, namespace, entry
+):
+    """Otherwise requests that each start the next in a thread would hold up an exit."""
+
+    def program():
+        executor = blocking.Executor(cluster.endpoints, namespace=namespace)
+        executor.serve(hop)(lambda _shard, _request: "")
+        router = blocking.Router(cluster.endpoints, namespace=namespace)
+        switchboard, handled = blocking.Switchboard(executor, router), []
+
+        def send(name, timeout_s):
+            def note(*_):
+                handled.append(name)
+
+            if entry == "call":
+                switchboard.call("x", note, None, timeout_s=timeout_s)
+            else:
+                switchboard.call_many({"x": None}, note, None, timeout_s=timeout_s)
+
+        def here(shard):
+            shard.activity.pause_until(math.inf)
+            try:
+                send("own thread", PATIENCE_S)
+                with ThreadPoolExecutor() as pool, contextlib.suppress(TimedOut):
+                    pool.submit(contextvars.copy_context().run, send, "other thread", 0.2).result()
+            finally:
+                shard.activity.pause_until(None)
+
+        with executor, router:
+            switchboard.call("x", here, None, timeout_s=PATIENCE_S)
+        return handled
+
+    assert await asyncio.to_thread(program) == ["own thread"]
