@@ -77,7 +77,7 @@ async def _awaited[T](result: Awaitable[T]) -> T:
 
 
 def _has_connection(value: object, depth: int) -> bool:
-    """Run none of the value's own code, which could load a lazy object."""
+    """Ask only the value's class, because a lazy object loads when it is asked."""
     if hasattr(type(value), "close") or hasattr(type(value), "aclose"):
         return True
     if not depth or type(value) is Shard:  # which has parts that can be closed
@@ -91,6 +91,9 @@ def _parts_of(value: Any) -> Iterable[object]:
     for container in (list, tuple):
         if issubclass(type(value), container):
             return container.__iter__(value)
-    state: Any = object.__getstate__(value)  # its `__dict__`, or a pair of that and its slots
+    try:
+        state: Any = object.__getstate__(value)  # its `__dict__`, or a pair of that and its slots
+    except Exception:  # noqa: BLE001 - an empty slot calls the value's `__getattr__`
+        return ()
     dicts = state if isinstance(state, tuple) else (state,)
     return [part for one in dicts if one for part in one.values()]

@@ -24,6 +24,13 @@ class Row:
         self.key, self.state, self.itself = key, object(), self
 
 
+class Lazy:
+    __slots__ = ("target",)
+
+    def __getattr__(self, name):
+        raise LookupError(name)
+
+
 async def load_and_save_three_shards(kind, note):
     calls = []
 
@@ -48,14 +55,16 @@ async def load_and_save_three_shards(kind, note):
 
 
 @pytest.mark.parametrize("kind", ["plain", "async"])
-@pytest.mark.parametrize("form", ["text", "dict", "row"])
+@pytest.mark.parametrize("form", ["text", "dict", "row", "lazy"])
 async def test_each_call_begins_without_the_last_tenant(kind, form):
     seen = []
 
     def note(shard):
         seen.append(variable.get())
         record = {"key": shard.key, "shard": shard, "user": Record([uuid.uuid4(), None])}
-        variable.set({"text": shard.key, "dict": record, "row": Row(shard.key)}[form])
+        variable.set(
+            {"text": shard.key, "dict": record, "row": Row(shard.key), "lazy": Lazy()}[form]
+        )
 
     await load_and_save_three_shards(kind, note)
     assert seen == [None] * 6
