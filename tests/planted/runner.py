@@ -55,7 +55,8 @@ def copy_tree(tree: Path) -> None:
     """Copy what the tests need into an empty folder."""
     for name in COPIED:
         shutil.copytree(ROOT / name, tree / name, ignore=shutil.ignore_patterns("__pycache__"))
-    shutil.copy(ROOT / "pyproject.toml", tree)
+    for name in ("pyproject.toml", "CHANGELOG.md"):  # the tests of fencing run its migration
+        shutil.copy(ROOT / name, tree)
 
 
 def require_checks_pass(tree: Path, bugs: Iterable[Bug]) -> None:
