@@ -177,6 +177,11 @@ async def test_an_outvoted_leader_resigns_and_never_serves_its_own_state(cluster
     await until(lambda: cluster.leader() in ("n2", "n3"))
     assert cluster.comparison("n1").is_outvoted
     await until(lambda: cluster.nodes["n1"].consensus.status().leader == cluster.leader())
+    # Only the majority compacts its log.
+    snapshot_index = cluster.nodes["n1"].consensus.status().snapshot_index
+    for _ in range(3):
+        await cluster.wait_for_mismatch("n1")
+    assert cluster.nodes["n1"].consensus.status().snapshot_index == snapshot_index
     # n1 responds with the new leader's events, not with its own.
     events = [(await cluster.request(name, "GET", f"{JOBS}/events")).body for name in ("n1", "n2")]
     assert events[0] == events[1]

@@ -271,6 +271,8 @@ class Maintenance:
                 break
             await asyncio.sleep(1)
         assert not down, f"{len(down)} tenants do not work: {self}"
+        for host in self.updated[1:]:  # a strict drain fails beside another host that is backed off
+            await self.cluster.operator().connection.send(hosts.change(host, "drain"), timeout_s=30)
         assert await self.drain(self.cluster, self.updated[0]), self
 
     async def _elect(self):

@@ -159,12 +159,13 @@ async def test_an_unused_shard_ends_although_its_task_changes_the_state(kind, ca
 
 @pytest.mark.parametrize("option", [{"idle_timeout_s": 3}, {"min_idle_s": 1, "max_shards": 1}])
 async def test_a_shard_whose_work_has_failed_does_not_end_before_that_work_is_done(option):
-    rows = Rows()
+    rows, epochs = Rows(), set()
     rows.saved["phone"] = ["message"]
 
     async def send(shard, state):
         await asyncio.sleep(0.5)
         if state:
+            epochs.add(shard.epoch)
             with shard.in_use():
                 if cluster.now() < repaired_at:
                     raise ConnectionError("the gateway is down")
@@ -181,6 +182,7 @@ async def test_a_shard_whose_work_has_failed_does_not_end_before_that_work_is_do
                 await router.lookup("next")  # it wants the place, if there is only one
             await cluster.until(lambda: "phone" not in cluster.owners(), within_s=120)
     assert rows.saved["phone"] == []
+    assert len(epochs) == 1
 
 
 @pytest.mark.parametrize(("has_state", "is_in_block"), [(True, False), (False, True)])
