@@ -221,6 +221,7 @@ async def test_a_local_call_that_is_always_rejected_backs_off_and_times_out(serv
 @pytest.mark.parametrize("blocks", [1, 4])
 async def test_a_request_ends_its_blocks_although_its_shard_finishes(service, way, blocks):
     async def handle(shard):
+        assert service.runs == 1
         shard.finish()
         for _ in range(blocks):
             await asyncio.sleep(0.5)
