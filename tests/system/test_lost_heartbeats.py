@@ -92,6 +92,8 @@ async def site(request, tmp_path, processes):
             await web.TCPSite(runner, host, int(port), ssl_context=node_tls).start()
         arguments = configure_proxy(proxy, tmp_path, address, settings)
         await processes.start(proxy, [program, *map(str, arguments)])
+        # First, or a health check could be in its TLS handshake when the servers close.
+        stack.push_async_callback(processes.terminate, proxy)
         await until(site.is_listening)
         if proxy == "haproxy":
             await site.elect("n1")
