@@ -27,6 +27,9 @@ from tests.waiting import until
 TABLES = read_fixture_of_each_release("sql.msgpack.gz")
 """By version, kind of database and table: the "schema" that creates it, and its "rows"."""
 
+WRITES_SECRETS = "0.19.0"
+"""The last release that saved the excluded fields of Pydantic dataclasses. Its rows must open."""
+
 workers, own_worker_numbers = asgi.workers, asgi.own_worker_numbers
 
 
@@ -107,9 +110,10 @@ async def count(http, url):
 
 @pytest.fixture(scope="module")
 def release_dirs(tmp_path_factory):
-    """The source of each release that has a `SqlStore`, by version."""
+    """The source of the releases that these tests run, by version."""
+    versions = [WRITES_SECRETS, LAST_RELEASE]
     try:
-        return {v: unpack_release(tmp_path_factory.mktemp("release"), v) for v in [LAST_RELEASE]}
+        return {v: unpack_release(tmp_path_factory.mktemp("release"), v) for v in versions}
     except ReleaseUnavailableError as error:
         pytest.skip(str(error))
 
@@ -119,18 +123,18 @@ async def test_the_last_release_and_this_one_take_turns_on_pydantic_dataclasses(
     empty, release_dirs
 ):
     database, url = empty
-    command = script_command(release_dirs[LAST_RELEASE], "released_values")
 
-    async def visit_under_release(epoch):
+    async def visit_under_release(version, epoch):
+        command = script_command(release_dirs[version], "released_values")
         process = await asyncio.create_subprocess_exec(*command, url, str(epoch))
         assert await process.wait() == 0
 
-    await visit_under_release(1)
+    await visit_under_release(WRITES_SECRETS, 1)
     first = {key: dataclasses.replace(value, visits=1) for key, value in FIRST_VALUES.items()}
     assert await visit(url, 2) == first
     rows = str(database.execute("SELECT value FROM shard_state"))
     assert ("hunter2" in rows, "4111" in rows) == (False, False)
-    await visit_under_release(3)
+    await visit_under_release(LAST_RELEASE, 3)
     account, team = (await visit(url, 4)).values()
     assert (account.card, account.visits, team.accounts[0].card) == ("4111", 3, "4111")
     picture = dataclasses.replace(first["team"].picture, token="")
