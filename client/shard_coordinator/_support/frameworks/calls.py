@@ -23,8 +23,7 @@ def call_with_own_state[T](function: Callable[[], T]) -> T:
             context.close(error)
         raise
     finally:
-        for framework in loaded_frameworks():
-            framework.after_call()
+        _after_call()
     for context in contexts:
         context.close()
     return result
@@ -55,8 +54,7 @@ def call_store_function[T](function: Callable[[], T]) -> T:
     try:
         return function()
     finally:
-        for framework in loaded_frameworks():
-            framework.after_call()
+        _after_call()
 
 
 @contextlib.contextmanager
@@ -75,6 +73,11 @@ def lend_state() -> Iterator[Caller]:
 
 def _enter() -> list[CallContext]:
     return [context for one in loaded_frameworks() if (context := one.enter_call())]
+
+
+def _after_call() -> None:
+    for framework in loaded_frameworks():
+        framework.after_call()
 
 
 async def keep_repairing() -> None:
