@@ -7,7 +7,6 @@ and a park's reason is newer than that in a backup.
 from dataclasses import replace
 
 from coordinator.core.commands import ImportedShard
-from coordinator.core.model.shard import Fate
 from coordinator.core.state.namespace import NamespaceState
 
 
@@ -34,6 +33,6 @@ def has_expired(until_ms: int | None, at_ms: int) -> bool:
 def keep_park_reason(namespace: NamespaceState, row: ImportedShard) -> ImportedShard:
     """Give a restored park the reason of the operator's park that the shard has now."""
     shard = None if row.park_note is None else namespace.shards.get(row.key)
-    if shard is None or shard.fate is not Fate.PARKED or shard.is_auto_parked:
+    if shard is None or not shard.is_parked_by_operator:
         return row
     return replace(row, park_note=shard.note)

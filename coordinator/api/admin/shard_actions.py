@@ -187,7 +187,7 @@ async def park(ctx: RequestContext[ParkRequest]) -> web.Response:
 
 def _park_warnings(namespace: NamespaceState, command: ParkShard) -> Iterator[str]:
     shard, end_ms = namespace.shards.get(command.key), namespace.park_ends.get(command.key)
-    is_parked = shard is not None and shard.fate is Fate.PARKED and not shard.is_auto_parked
+    is_parked = shard is not None and shard.is_parked_by_operator
     if is_parked and end_ms != command.until_ms:
         end = "never" if end_ms is None else timestamp(end_ms)
         yield f"shard {command.key} is already parked; this replaces its expiry ({end})"

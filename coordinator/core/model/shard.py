@@ -287,6 +287,11 @@ class Shard(Struct, frozen=True, gc=False):
         return self.marks.pin or self.imported_owner
 
     @property
+    def is_parked_by_operator(self) -> bool:
+        """Whether an operator has parked it, even if its owner has not stopped it yet."""
+        return self.fate is Fate.PARKED and not self.is_auto_parked
+
+    @property
     def is_auto_parked(self) -> bool:
         """Whether the leader parked it as poison, as opposed to an operator.
 

@@ -29,7 +29,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.model.actions import Cordon, Drain, Target, UndoState
 from coordinator.core.model.events import Event, EventKind
-from coordinator.core.model.shard import HANDOFF_STATES, Fate, Shard
+from coordinator.core.model.shard import HANDOFF_STATES, Shard
 from coordinator.core.model.types import TargetKind
 from coordinator.core.rules import admin, handoffs, parks, shards
 from coordinator.core.state.transaction import Transaction
@@ -186,7 +186,7 @@ def _unpark(action: _Action) -> Outcome:
     """End the park, or restore its former reason and expiry if the action only changed those."""
     if action.former.was_parked and not _has_expired(action.former.until_ms, action.command):
         txn, shard = action.txn, action.txn.shard(action.event.shard or "")
-        if txn.records_details and shard and shard.fate is Fate.PARKED and not shard.is_auto_parked:
+        if txn.records_details and shard and shard.is_parked_by_operator:
             parks.change(txn, shard, _former_park(action), note=action.former.note)
             return Applied(resource=shard.key)
         return _park(action)
