@@ -116,8 +116,8 @@ class Request(Work):
             rank_handler(use, shard.activity, rank)
         return Request(shard, use, around, method)
 
-    @classmethod
-    def of_block(cls, shard: OwnedShard, block: Block, around: tuple[Work, ...]) -> Request:
+    @staticmethod
+    def of_block(shard: OwnedShard, block: Block, around: tuple[Work, ...]) -> Request:
         """Prepare the request of an outermost block.
 
         It is not counted in a task that outlives the call or the web request that started it,
@@ -126,10 +126,10 @@ class Request(Work):
         """
         for work in running_work.get():
             if isinstance(work, Request) and work.method not in _IN_CALLERS_CODE:
-                request = cls(shard, block, around, method=_BACKGROUND)
+                request = _BlockRequest(shard, block, around, method=_BACKGROUND)
                 request.is_served = False
                 return request
-        return cls(shard, block, around, IN_USE)  # a keyword would slow down each block
+        return _BlockRequest(shard, block, around, IN_USE)  # a keyword would slow down each block
 
     def require_admitted(self) -> None:
         """Raise `Misdirected` if the shard has closed since the request found it."""
@@ -159,15 +159,26 @@ class Request(Work):
         self.release()
         use.end_in(activity, error, now)
         if is_refused_halfway:
-            is_stopped = activity.is_wanted or activity.is_stopping
-            is_own_block = self.method in (IN_USE, _BACKGROUND)
-            kind = _StoppedHalfway if is_stopped and is_own_block else OutcomeUnknown
+            kind = self._kind_of_halfway_error()
             raise kind(f"the request has done part of its work: {error}") from error
+
+    def _kind_of_halfway_error(self) -> type[OutcomeUnknown]:
+        return OutcomeUnknown
 
     def _is_rejection(self, error: BaseException) -> bool:
         """The program's own `Misdirected` fails a call or a web request. Others are repeated."""
         is_misdirected = isinstance(error, Misdirected) and self.method in _IN_CALLERS_CODE
         return is_misdirected or is_refusal(error)
+
+
+class _BlockRequest(Request):
+    """The request of a program's own outermost block."""
+
+    __slots__ = ()
+
+    def _kind_of_halfway_error(self) -> type[OutcomeUnknown]:
+        is_stopped = self.activity.is_wanted or self.activity.is_stopping
+        return _StoppedHalfway if is_stopped else OutcomeUnknown
 
 
 class _Handler(Block):
