@@ -37,8 +37,8 @@ class FileMarks(Protocol):
     async def has(self, mark: str) -> bool:
         """Return whether the database has this mark."""
 
-    def is_from_same_place(self, mark: str) -> bool:
-        """Return whether the mark was written to this file, or to one that it replaced."""
+    def are_from_same_place(self, mark: str, other: str) -> bool:
+        """Return whether two marks were written to one file, or to its replacement."""
 
 
 type OpenMarks = Callable[[], AbstractContextManager[FileMarks | None]]
@@ -55,7 +55,7 @@ class StateFile(FileVerdict, Participant):
         self.on_change = components.heartbeats.send_now
         self._open_marks: Final = open_marks
         self._runner: Final = components.runner
-        self._mark: str | None = None
+        self._mark = ""
         self._peer_mark = ""
         self._is_tentative = False
         self._has_peer_mark: Final = asyncio.Event()
@@ -64,10 +64,10 @@ class StateFile(FileVerdict, Participant):
         """Before the first heartbeat, label the executor. Return whether it needs `run`."""
         if len(profile.labels) < _LABELS_MAX:
             await self._write_mark()
-        if self._mark is not None:
+        if self._mark:
             profile.labels = {**profile.labels, FILE_MARK_LABEL: self._mark}
             self._runner.participants.add(self)
-        return self._mark is not None
+        return bool(self._mark)
 
     async def run(self) -> None:
         """Look for the peers' marks, and keep its own, until cancelled."""
@@ -84,14 +84,15 @@ class StateFile(FileVerdict, Participant):
     async def _write_mark(self) -> None:
         with contextlib.suppress(Exception), self._open_marks() as marks:  # a load reports it
             if marks is not None:
-                self._mark = await asyncio.wait_for(marks.keep(self._mark), _CALL_S)
+                self._mark = await asyncio.wait_for(marks.keep(self._mark or None), _CALL_S)
 
     async def _look_for(self, mark: str) -> Answer | None:
         with contextlib.suppress(Exception), self._open_marks() as marks:  # a load reports it
             if marks is not None:
                 has_mark = await asyncio.wait_for(marks.has(mark), _CALL_S)
                 # A peer whose file was in this one's place would open this one at its restart.
-                may_return = not (has_mark or self._is_tentative or marks.is_from_same_place(mark))
+                is_same_place = marks.are_from_same_place(mark, self._mark)
+                may_return = not (has_mark or self._is_tentative or is_same_place)
                 return Answer(Stage.SETTLED, has_mark, may_return=may_return)
         return None
 

@@ -61,9 +61,9 @@ class Marks:
         written: str = await self._run(write)
         return written
 
-    def is_from_same_place(self, mark: str) -> bool:
-        """Return whether a lasting mark was written to this file, or to one that it replaced."""
-        return mark.endswith(_place_of(self._file))
+    def are_from_same_place(self, mark: str, other: str) -> bool:
+        """Return whether two lasting marks were written to one file, or to its replacement."""
+        return mark.rpartition("-")[2] == other.rpartition("-")[2]
 
     async def has(self, mark: str) -> bool:
         """Return whether the database has this mark."""
