@@ -96,4 +96,4 @@ def _parts_of(value: Any) -> Iterable[object]:
     except Exception:  # noqa: BLE001 - an empty slot calls the value's `__getattr__`
         return ()
     dicts = state if isinstance(state, tuple) else (state,)
-    return [part for one in dicts if one for part in one.values()]
+    return [part for one in dicts if one for part in islice(one.values(), _PARTS_MAX)]
