@@ -97,7 +97,10 @@ def _rank_below(around: tuple[Work, ...], waiting: tuple[Work, ...]) -> Rank | N
             began_at, level, forks = use.rank
             rank, is_provisional = (began_at, level - 1, forks), use.is_provisional
             is_fork |= work not in waiting
-    return None if rank is None else (rank[0], rank[1], rank[2] + is_fork)
+    if rank is None:
+        return None
+    began_at, level, forks = rank
+    return began_at, level, forks + is_fork
 
 
 def admits(activity: Activity, call: Rank | None) -> bool:
@@ -106,7 +109,8 @@ def admits(activity: Activity, call: Rank | None) -> bool:
         return False
     if own := _above_in_chain(activity, call):
         return any(not (use.is_provisional and has_forked) for use, has_forked in own)
-    return any(call[0] < rank[0] for _, rank in _ranked_work(activity))
+    call_began_at, _, _ = call
+    return any(call_began_at < began_at for _, (began_at, _, _) in _ranked_work(activity))
 
 
 def rank_handler(use: Use, activity: Activity, call: Rank) -> None:
@@ -119,10 +123,11 @@ def rank_handler(use: Use, activity: Activity, call: Rank) -> None:
 
 def _above_in_chain(activity: Activity, call: Rank) -> list[tuple[Use, bool]]:
     """Return the shard's work above the call in its chain, and whether a fork is between them."""
+    call_began_at, call_level, call_forks = call
     return [
-        (use, forks < call[2])
+        (use, forks < call_forks)
         for use, (began_at, level, forks) in _ranked_work(activity)
-        if began_at == call[0] and level > call[1]
+        if began_at == call_began_at and level > call_level
     ]
 
 
