@@ -9,7 +9,7 @@ from shard_coordinator._support.contexts import current_executor
 from shard_coordinator._support.tasks import cancel_tasks, is_cancelling
 from shard_coordinator._support.user_code.pacing import Pacer
 
-type Work = Coroutine[object, object, None]
+type _Coroutine = Coroutine[object, object, None]
 
 
 class BackgroundTasks:
@@ -20,7 +20,7 @@ class BackgroundTasks:
         self._on_error: Final = on_error
         self._tasks: list[asyncio.Task[None]] = []
 
-    def spawn(self, work: Work) -> None:
+    def spawn(self, work: _Coroutine) -> None:
         """Run the coroutine until it returns, or until `cancel`."""
 
         def close_if_never_begun(_: object) -> None:  # an exit may cancel the task that early
@@ -36,7 +36,7 @@ class BackgroundTasks:
         tasks, self._tasks = self._tasks, []
         await cancel_tasks(tasks)
 
-    async def _supervise(self, work: Work) -> None:
+    async def _supervise(self, work: _Coroutine) -> None:
         current_executor.set(self._pacer)
         try:
             await work
