@@ -559,7 +559,7 @@ class Reconciler:
         return self._stop(shard) if shard.is_wait_over(now) else []
 
     def _converge_failed(self, shard: LocalShard, now: float, *, is_new_set: bool) -> list[Action]:
-        if shard.phase is Phase.BACKING_OFF and self._is_handed_back(shard):
+        if shard.phase is Phase.BACKING_OFF and self._is_assignment_ending(shard):
             # This releases it too. After a plain release, the leader must assume that it has run.
             del self._shards[shard.key]
             return self._ack_failed(shard)
@@ -580,7 +580,7 @@ class Reconciler:
         shard.must_restart = False
         return [Start(shard.key, shard.epoch)]
 
-    def _is_handed_back(self, shard: LocalShard) -> bool:
+    def _is_assignment_ending(self, shard: LocalShard) -> bool:
         """Whether a release or this executor's exit is about to end the shard's assignment."""
         epoch, state = self._assignment(shard.key) or (0, None)
         is_ending = state == "release" or (state == "run" and self._stops_all)
