@@ -137,6 +137,14 @@ async def virtual_time() -> AsyncIterator[VirtualTime]:
 
 
 @pytest.fixture
+def _no_garbage_collection() -> Iterator[None]:
+    """A scan of earlier tests' objects would be charged to whichever shard's code triggers it."""
+    gc.disable()
+    yield
+    gc.enable()
+
+
+@pytest.fixture
 def _oldest_format(monkeypatch: pytest.MonkeyPatch) -> None:
     """Run clusters as if an old release had founded them and their executors had joined then."""
 
