@@ -87,6 +87,8 @@ class OffCheck:
         if not check.has_succeeded:
             return
         if value is None or (isinstance(value, str) and not value.strip()):
+            if self._off_since_ms is None:
+                _log.info("job_turned_off job=%s shard=%r", self._job.name, check.shard.key)
             self._off_ms = check.began_ms
             self._off_since_ms = min(self._off_since_ms or now_ms, now_ms)
         else:

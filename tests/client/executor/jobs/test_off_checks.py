@@ -1,6 +1,7 @@
 """A job whose schedule becomes None stops running, also if its key gets no new version."""
 
 import asyncio
+import logging
 import threading
 
 import pytest
@@ -34,13 +35,15 @@ async def runs_within(site, seconds):
 
 @pytest.mark.parametrize("off", [None, " "])
 @pytest.mark.parametrize(("argument", "on"), [("every", 600), ("cron", "*/10 * * * *")])
-async def test_runs_are_skipped_while_the_job_is_off(site, argument, on, off):
+async def test_runs_are_skipped_while_the_job_is_off(site, argument, on, off, caplog):
+    caplog.set_level(logging.INFO, "shard_coordinator.jobs")
     setting = Setting(on)
     await start(site, **{argument: setting.read})
     assert await runs_within(site, HOUR) == 6
     setting.value = off
     assert await runs_within(site, 600) <= 1
     assert await runs_within(site, HOUR) == 0
+    assert caplog.text.count("job_turned_off") == 1
     setting.value = on
     assert await runs_within(site, HOUR) == 6  # and none is made up for
 
