@@ -96,7 +96,7 @@ class Dispatcher:
             run = self._tenants[job.record.key].run
             until_ms = self._results.last_retry_waits_until(job, now_ms)
             if until_ms is None and self._may_begin(job, run):
-                self._begin_or_skip(job, run.handle, now_ms)
+                self._begin_or_skip(job, run, now_ms)
             else:
                 job.postpone(until_ms or now_ms + _POSTPONE_MS)
                 self._queue.put(job)
@@ -115,7 +115,7 @@ class Dispatcher:
             run = self._tenants[job.record.key].run
             self._hung_checks = {check for check in self._hung_checks if check.is_calling}
             if len(self._hung_checks) < self._check_slots and self._may_begin(job, run):
-                self._begin_check(job, run.handle, now_ms)
+                self._begin_check(job, run, now_ms)
         return math.inf
 
     def _has_slot_for_check(self, now_ms: int) -> bool:
@@ -129,12 +129,12 @@ class Dispatcher:
             return run.is_serving and run.handle.may_act() and not run.handle.activity.is_stopping
         return run.admits_jobs and not self._records.awaits_first(job.record)
 
-    def _begin_or_skip(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
+    def _begin_or_skip(self, job: ShardJob, run: ShardRun, now_ms: int) -> None:
         check, due_ms = job.check_of_next_run, job.due_ms(now_ms)
         was_off = check is not None and check.was_off_before(due_ms)
-        if (was_off or job.leaves_no_gap) and self._begin_check(job, shard, now_ms):
+        if (was_off or job.leaves_no_gap) and self._begin_check(job, run, now_ms):
             if not job.definition.wakes:
-                shard.activity.touch()  # as the run would
+                run.handle.activity.touch()  # as the run would
         elif check is not None and was_off:
             if until_ms := check.holds_run_until(due_ms, job.after(now_ms), now_ms):
                 job.postpone(until_ms)
@@ -142,23 +142,23 @@ class Dispatcher:
                 self._results.record_skip(job)
             self._put(job, now_ms)
         else:
-            self._begin(job, shard, now_ms)
+            self._begin(job, run, now_ms)
 
-    def _begin_check(self, job: ShardJob, shard: Shard, now_ms: int) -> bool:
+    def _begin_check(self, job: ShardJob, run: ShardRun, now_ms: int) -> bool:
         """Return whether a check has begun."""
         if (check := job.check_of_next_run) is None or (call := check.due_call(now_ms)) is None:
             return False
-        attempt = Check(call, shard, job.record.next_ms, now_ms, self._load.slots, zone=UTC)
+        attempt = Check(call, run, job.record.next_ms, now_ms, self._load.slots, zone=UTC)
         on_end = partial(self._end_check, check, attempt)
-        self._start(job, attempt, partial(check.log_error, shard), on_end)
+        self._start(job, attempt, partial(check.log_error, run.handle), on_end)
         return True
 
-    def _begin(self, job: ShardJob, shard: Shard, now_ms: int) -> None:
+    def _begin(self, job: ShardJob, run: ShardRun, now_ms: int) -> None:
         definition = job.definition if job.lookup is None else job.lookup.next_call()
         zone = UTC if job.schedule is None else job.schedule.zone
-        attempt = Attempt(definition, shard, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
+        attempt = Attempt(definition, run, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
         self._results.record_begin(job, attempt)
-        self._on_begin(shard)
+        self._on_begin(run.handle)
         on_end = partial(self._results.record_end, job, attempt)
         self._start(job, attempt, partial(self._fail, job), on_end)
 

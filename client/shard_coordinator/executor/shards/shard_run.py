@@ -112,6 +112,11 @@ class ShardRun:
         return self._state_run is not None and not self._state_run.is_serving
 
     @property
+    def has_code(self) -> bool:
+        """Whether it has a state, a task, a generator or callbacks."""
+        return not self._code.is_empty
+
+    @property
     def admits_jobs(self) -> bool:
         """Whether a scheduled job may begin."""
         return self._is_staying() and self.is_serving and not self.handle.activity.is_stopping

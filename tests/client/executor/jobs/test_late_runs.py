@@ -1,10 +1,11 @@
-"""A plain job that outlasts a time limit is repeated if a save may have missed its change."""
+"""Runs near or past a time limit: which of them are repeated, and which may begin a block."""
 
+import asyncio
 import threading
 
 import pytest
 
-from shard_coordinator import Executor
+from shard_coordinator import Executor, Misdirected
 from shard_coordinator.testing import LocalCluster
 from tests.client.executor.jobs.site import DAY
 from tests.client.executor.runs.run_kinds import forever
@@ -72,3 +73,55 @@ async def test_a_late_run_is_saved_or_repeated(code, is_repeated):
             await cluster.until(lambda: second.owned("0"))
             await cluster.advance(10)
     assert (row["invoices"], len(runs)) == (1, 1 + is_repeated)
+
+
+@pytest.mark.parametrize(
+    ("code", "stop", "expected"),
+    [
+        ("none", "exit", ["refused"]),
+        ("unused state", "exit", ["refused"]),
+        ("none", "park", ["begun", "ended"]),
+        ("earlier block", "exit", ["begun", "ended"]),
+        ("state", "exit", ["begun", "ended"]),
+        ("generator", "exit", ["begun", "ended"]),
+    ],
+)
+async def test_a_block_begins_late_in_an_exit_only_if_it_may_complete_a_change(
+    code, stop, expected
+):
+    events, has_begun = [], asyncio.Event()
+
+    async def keep(_shard):
+        yield {}
+
+    async def send(shard):
+        if code == "earlier block":
+            with shard.in_use():
+                pass
+        has_begun.set()
+        await asyncio.sleep(15)
+        try:
+            with shard.in_use():
+                events.append("begun")
+                await asyncio.sleep(1)
+                events.append("ended")
+        except Misdirected:
+            events.append("refused")
+            raise
+
+    async def send_with_state(shard, state):
+        state["sent"] = True
+        await send(shard)
+
+    async with LocalCluster(shard_count=1) as cluster:
+        state = keep if "state" in code else None
+        executor = Executor(cluster.endpoints, namespace="test", name="a", state=state)
+        if code == "generator":
+            executor.shard(keep)
+        executor.job(every=DAY)(send_with_state if code == "state" else send)
+        async with executor:
+            await has_begun.wait()
+            if stop == "park":
+                await cluster.operator().drain_shard("test", "0", reason="pause")
+                await cluster.advance(20)
+    assert events == expected
