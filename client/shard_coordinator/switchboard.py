@@ -179,7 +179,7 @@ class _LocalExecutor:
         return self._executor._profile.address  # noqa: SLF001
 
     def owned(self, key: str) -> Shard | None:
-        return self._executor._components.runner.admitting_caller(key)  # noqa: SLF001
+        return self._executor._components.runner.lookups.admitting_caller(key)  # noqa: SLF001
 
     def is_same(self, owner: Owner) -> bool:
         if owner.executor != self._executor.name:

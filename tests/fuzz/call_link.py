@@ -47,7 +47,7 @@ async def serve(data: bytes) -> tuple[Connection, list[object]]:
     response = SimpleNamespace(ticket_digests=[digest_of(TICKET)])
     runner, shards = executor._components.runner, {"owned": LoneShard("owned")}
     runner = SimpleNamespace(
-        admitting=lambda key, _rank: shards.get(key),
+        lookups=SimpleNamespace(admitting=lambda key, _rank: shards.get(key)),
         pacer=runner.pacer,
         participants=runner.participants,
     )

@@ -40,10 +40,6 @@ type Taken = Iterable[Key | Mapping[str, str]]
 class RunningShards(Protocol):
     """The shards of an executor."""
 
-    @property
-    def starts(self) -> Waiters:
-        """Woken when their shard has started."""
-
     def admitting_caller(self, key: str) -> Shard | None:
         """Return the shard if it takes a request from the running code."""
 
@@ -69,8 +65,9 @@ async def wait_until_owned(
 class Receiver:
     """Handles the batches that reach one executor."""
 
-    def __init__(self, shards: RunningShards) -> None:
+    def __init__(self, shards: RunningShards, starts: Waiters) -> None:
         self._shards: Final = shards
+        self._starts: Final = starts  # woken when their shard has started
         self._log_throttle: Final = LogThrottle(LOG_INTERVAL_S)
 
     async def receive[K: Key, V](
@@ -147,7 +144,7 @@ class Receiver:
         return shards.admitting_caller(key) or await wait_until_owned(
             partial(shards.admitting_caller, key),
             partial(shards.may_arrive, key),
-            partial(wait_for_change, key, [shards.starts]),
+            partial(wait_for_change, key, [self._starts]),
             deadline,
             lease_now_s,
         )

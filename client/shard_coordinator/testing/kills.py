@@ -52,7 +52,7 @@ async def kill(executor: Executor, others: Iterable[Executor]) -> None:
         run.state.lease = _EndedLease()
         run.handle.activity.notify()
     for cache in _caches_of(executor):
-        for shard in [shard for shard in cache.shards if runner.holds(shard)]:
+        for shard in [shard for shard in cache.shards if runner.lookups.holds(shard)]:
             cache.discard_shard(shard)
     runner._shards.clear()
     for other in others:
@@ -85,7 +85,7 @@ def _caches_of(executor: Executor) -> list[Cache]:
 
 def _end_requests(receiver: Executor, tasks: Collection[asyncio.Task[Any]]) -> None:
     """End the uses that these tasks have begun by calling the receiver without a network."""
-    for shard in receiver._components.runner.in_use():
+    for shard in receiver._components.runner.lookups.in_use():
         for use in shard.activity.requests():
             if isinstance(use, Block) and use.worker() in tasks:
                 shard.activity.end(use)

@@ -38,7 +38,7 @@ def is_about_to_sleep(executor: Executor, node: InProcessNode, within_s: float) 
     runner, namespace = components.runner, node.state.namespaces.get(components.profile.namespace)
     if not (runner.ends.wakes.sources and runner.idle_ttl_s) or namespace is None:
         return False
-    started, ttl_s = runner.started(), runner.idle_ttl_s
+    started, ttl_s = runner.lookups.started(), runner.idle_ttl_s
     is_settled = len(started) == len(namespace.owned(executor.name))
     if not is_settled or namespace.unassigned_count or namespace.in_flight:
         return True

@@ -69,7 +69,7 @@ class Pool:
 
     def is_busy(self, key="0"):
         runner = self.rooms.executor._components.runner
-        return key in runner.waits.busy(runner.in_use(), lease_now_s())
+        return key in runner.waits.busy(runner.lookups.in_use(), lease_now_s())
 
 
 @contextlib.asynccontextmanager

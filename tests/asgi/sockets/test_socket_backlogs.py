@@ -16,7 +16,7 @@ EVENTS = ["balance", "restart", "drain", "exit"]
 
 def is_busy(rooms):
     runner = rooms.executor._components.runner
-    return bool(runner.waits.busy(runner.in_use(), lease_now_s()))
+    return bool(runner.waits.busy(runner.lookups.in_use(), lease_now_s()))
 
 
 @pytest.mark.parametrize("event", EVENTS)

@@ -13,7 +13,7 @@ from pathlib import Path
 import msgspec
 
 from shard_coordinator import Executor, Shard
-from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.shards.lookups import ShardLookups
 
 
 class Behaviour(msgspec.Struct, frozen=True):
@@ -76,8 +76,8 @@ async def run(path: Path, options: dict) -> None:
     if behaviour().is_healthy is not None:
         options["health"] = check_health
     if behaviour().hanging_work:
-        ages = ShardRunner.work_ages
-        ShardRunner.work_ages = lambda runner, now: ages(runner, now + 900)
+        ages = ShardLookups.work_ages
+        ShardLookups.work_ages = lambda lookups, now: ages(lookups, now + 900)
     if behaviour().has_job:
         executor = Executor(loads=loads, **options)
         executor.job(every=86_400, timeout_s=5)(sync)

@@ -60,7 +60,8 @@ class Handlers:
         recorder: LoadRecorder | None,
     ) -> None:
         self._served: Final = served
-        self._runner: Final = runner
+        self._lookups: Final = runner.lookups
+        self._participants: Final = runner.participants
         self._receiver: Final = receiver
         self._states: Final = states
         self._recorder: Final = recorder
@@ -100,7 +101,7 @@ class Handlers:
 
     def _refuse(self, call: Incoming, outcome: Outcome, text: str) -> None:
         """Only the owner may end a call. A router also tries a former owner, and the next one."""
-        if self._runner.admitting(call.frame.key, call.frame.chain) is None:
+        if self._lookups.admitting(call.frame.key, call.frame.chain) is None:
             outcome, text = Outcome.REJECTED, _NOT_HERE
         call.fail(outcome, text)
 
@@ -149,7 +150,7 @@ class Handlers:
             except Exception as error:  # noqa: BLE001 - a `__post_init__` can raise anything
                 call.fail(Outcome.BAD_REQUEST, f"its owner cannot read it: {_text(error)}")
                 return
-            shard = self._runner.admitting(frame.key, frame.chain)
+            shard = self._lookups.admitting(frame.key, frame.chain)
             if shard is None or served.is_plain or served.method.read_only:
                 shard = await self._wait_to_begin(call, served, shard)
             if shard is None:
@@ -192,14 +193,14 @@ class Handlers:
             await call.turn.wait()
         while not self._pacer.admits_step():
             await self._pacer.enter()
-        return self._runner.admitting(frame.key, frame.chain)
+        return self._lookups.admitting(frame.key, frame.chain)
 
     def _handling(self, call: Incoming, served: Served, shard: Shard) -> _Steps:
         """Return the steps of the handler and of its save, which are charged to the shard."""
         stores, is_write = None, not served.method.read_only
         if self._states is not None:
             stores = self._states.for_call(shard, is_write=is_write)
-        if stores is None and (create := self._runner.participants.new_store_request) is not None:
+        if stores is None and (create := self._participants.new_store_request) is not None:
             stores = create(is_write=is_write)
         if stores is None:
             steps = self._handle(call, served, shard, None)

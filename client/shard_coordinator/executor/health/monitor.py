@@ -136,7 +136,7 @@ class HealthMonitor:
         if not self._heartbeats.has_response:
             return
         runner, now = self._runner, self._clock()
-        started, failures = runner.started(), runner.failures.report(now)
+        started, failures = runner.lookups.started(), runner.failures.report(now)
         failing = {
             one.key for one in started if one.key in failures and _is_failing(failures[one.key])
         }
@@ -144,7 +144,7 @@ class HealthMonitor:
         self._values = {
             "shards": len(started),
             "shards_failing": len(failing),
-            "oldest_work_seconds": max(runner.work_ages(now).values(), default=0.0),
+            "oldest_work_seconds": max(runner.lookups.work_ages(now).values(), default=0.0),
             "job_late_seconds": self._scheduler.late_s() if self._scheduler.jobs else 0.0,
         }
 
@@ -163,7 +163,7 @@ class HealthMonitor:
         return Facts(
             obstacle=self._obstacle(),
             list_problem=self._list_problem(),
-            assigned=len(self._runner.granted()),
+            assigned=len(self._runner.lookups.granted()),
             started=len(started),
             failing=len(began_here),
             failed_jobs=frozenset(failed_jobs),

@@ -272,7 +272,7 @@ class CompleteList(KeyFollower, Participant):
     def _end_started(self, now: float) -> None:
         if not self._missing:
             return
-        for shard in self._runner.granted():
+        for shard in self._runner.lookups.granted():
             if not self._may_end(shard.key, now):
                 continue
             # The key is declined only at the next read, which can be an interval later.

@@ -83,7 +83,9 @@ class HeartbeatBody:
             capacity=self._capacity,
             process=process,
             stopping=runner.stopping(is_leaving=heartbeat.status == "leaving"),
-            connected=[shard.key for shard in runner.in_use() if shard.activity.is_connected],
+            connected=[
+                shard.key for shard in runner.lookups.in_use() if shard.activity.is_connected
+            ],
             runs_tasks=runner.runs_tasks,
             wants_probe=self.wants_probe(),
             traffic=self._read_traffic(),
@@ -96,7 +98,7 @@ class HeartbeatBody:
             # An empty report says that tasks work here. Plain callbacks cannot tell that.
             failing=failing if runner.failures.is_in_use else UNSET,
             requests=requests if requests and self.sends_requests else UNSET,
-            busy=waits.busy(runner.in_use(), now),
+            busy=waits.busy(runner.lookups.in_use(), now),
             waiting=waits.waiting(now),
             interrupted=waits.interrupted,
             other_work=waits.other_work(other, now, is_drained=is_drained) if other else UNSET,
@@ -116,7 +118,7 @@ class HeartbeatBody:
         return replace(process, move_pause_s=pause_s + self._monitor.move_cost_s)
 
     def _work_ages(self, now: float) -> dict[str, float]:
-        ages = self._runner.work_ages(now)
+        ages = self._runner.lookups.work_ages(now)
         oldest = nlargest(_WORK_AGES_MAX, ages, key=ages.__getitem__)
         return {key: round(ages[key], 1) for key in oldest if ages[key] >= _WORK_AGE_MIN_S}
 

@@ -85,7 +85,7 @@ class IdleOffers:
         is_full = response.wants_idle_offers and response.needs_room
         if self._has_advised or self._retirements.may_give_up_places or not is_full:
             return
-        if not all(shard.activity.is_kept() for shard in self._runner.started()):
+        if not all(shard.activity.is_kept() for shard in self._runner.lookups.started()):
             self._has_advised = True
             _log.warning(
                 "shards_wait_for_room namespace=%s hint=%s",

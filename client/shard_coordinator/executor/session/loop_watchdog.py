@@ -79,7 +79,7 @@ class LoopWatchdog:
                 self._blocked_at = self._clock()
 
     def _report(self, task: asyncio.Task[Any] | None) -> None:
-        key = None if task is None else self._runner.key_of_task(task)
+        key = None if task is None else self._runner.lookups.key_of_task(task)
         if (account := self._loop_thread.account) is not None:  # also knows the shard of a request
             _, (_, key) = account
         frame = sys._current_frames().get(self._loop_thread_id)  # noqa: SLF001 - documented

@@ -68,6 +68,7 @@ class RetirementReporter:
         self._profile: Final = profile
         self._connection: Final = connection
         self._runner: Final = runner
+        self._lookups: Final = runner.lookups
         self._incarnation: Final = incarnation
         self._has_min_idle: Final = min_idle_s is not None
         self.min_idle_s: Final = max(min_idle_s or 0.0, SHORT_IDLE_S)
@@ -128,7 +129,7 @@ class RetirementReporter:
         now, least_s = self._clock(), self.min_idle_s if is_room_short else math.inf
         uses = [
             (shard, used_at)
-            for shard in self._runner.started()
+            for shard in self._lookups.started()
             if (
                 (
                     now - (used_at := shard.activity.used_at) >= least_s
@@ -158,7 +159,7 @@ class RetirementReporter:
 
     async def end_early(self, shards: Iterable[Shard], count: int) -> bool:
         """End up to `count` of these idle shards, in order. Return whether some were refused."""
-        self._saved_first = dict.fromkeys(filter(self._runner.holds, self._saved_first))
+        self._saved_first = dict.fromkeys(filter(self._lookups.holds, self._saved_first))
         others = filterfalse(self._saved_first.__contains__, shards)
         candidates = chain(filter(self.may_end_early, self._saved_first), others)
         batch: dict[Shard, float] = {}
@@ -206,7 +207,7 @@ class RetirementReporter:
         while self._runner.finished:
             self._finished[self._runner.finished.popleft()] = -math.inf
         now = self._clock()
-        holds = self._runner.holds
+        holds = self._lookups.holds
         self._finished = {shard: at for shard, at in self._finished.items() if holds(shard)}
         due = [shard for shard, at in self._finished.items() if at <= now and self._is_done(shard)]
         batch = self.next_batch(sorted(due, key=lambda shard: shard.activity.idle_s))
@@ -226,13 +227,13 @@ class RetirementReporter:
                 del unused[shard]
             idle_s = {shard: SHORT_IDLE_S for shard in batch if shard not in self._refused}
             if kept := await self._end_idle(idle_s):
-                self._refused = {*filter(self._runner.holds, self._refused), *kept}
+                self._refused = {*filter(self._lookups.holds, self._refused), *kept}
 
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""
         activity = shard.activity
         is_removed = activity.was_unlisted and shard.may_act()  # its start may never return
-        if activity.finished_at is None or not (is_removed or self._runner.is_started(shard)):
+        if activity.finished_at is None or not (is_removed or self._lookups.is_started(shard)):
             return False
         grace_s = FINISH_GRACE_S if activity.awaited_requests() else 0.0
         return self._clock() >= activity.finished_at + grace_s
@@ -248,10 +249,10 @@ class RetirementReporter:
 
     def _sweep(self, ttl_s: float) -> None:
         keep, self._keep, self._swept_at = self._keep, None, self._clock()
-        self._refused = set(filter(self._runner.holds, self._refused))
-        self._flushed_at = {s: at for s, at in self._flushed_at.items() if self._runner.holds(s)}
+        self._refused = set(filter(self._lookups.holds, self._refused))
+        self._flushed_at = {s: at for s, at in self._flushed_at.items() if self._lookups.holds(s)}
         self._explain_held_value(ttl_s)
-        excess = 0 if keep is None else len(self._runner.granted()) - keep
+        excess = 0 if keep is None else len(self._lookups.granted()) - keep
         idle = self.idle_shards(ttl_s, is_room_short=excess > 0)
         now = self._clock()
         self._idle = {
@@ -263,7 +264,7 @@ class RetirementReporter:
 
     def _explain_held_value(self, ttl_s: float) -> None:
         """Warn once if only a `Stored.use` that its own code holds keeps a shard from its end."""
-        for shard in () if self._has_explained_held_value else self._runner.in_use():
+        for shard in () if self._has_explained_held_value else self._lookups.in_use():
             activity = shard.activity
             if self._clock() - activity.changed_at < ttl_s or activity.is_kept():
                 continue

@@ -58,7 +58,7 @@ class StartReporter:
             await asyncio.sleep(pause_s)
             now = self._clock()
             self._heartbeats.monitor.observe_lag(now - due_at)
-            for shard in self._runner.started():
+            for shard in self._runner.lookups.started():
                 if shard.key in self._starting:
                     seen_at = first_seen_at.setdefault(shard.key, now)
                     if all(began_at > seen_at for began_at in shard.activity.work().values()):

@@ -173,7 +173,7 @@ async def test_a_partial_list_ends_only_the_shards_that_it_named():
         cluster.router() as router,
     ):
         await cluster.declare(*"wxyz")
-        key_list = PartialList(table, router, a._components.runner.started, lambda: a.name)
+        key_list = PartialList(table, router, a._components.runner.lookups.started, lambda: a.name)
         task = asyncio.create_task(key_list.run())
         await cluster.advance(10)
         table.rows.remove("b")

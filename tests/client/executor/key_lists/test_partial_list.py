@@ -48,7 +48,7 @@ async def after_the_removal():
         for name in "ab":
             executor = await enter(cluster.executor(name, on_start=fleet.start, on_stop=fleet.stop))
             fleet.executors.append(executor)
-            started = executor._components.runner.started
+            started = executor._components.runner.lookups.started
             keys = PartialList(fleet.read, fleet.router, started, lambda name=name: name)
             stack.push_async_callback(cancel_tasks, [asyncio.create_task(keys.run())])
         await cluster.until(lambda: "room" in cluster.owners())

@@ -616,7 +616,7 @@ async def test_a_restart_waits_for_the_job_and_the_clean_up():
         await cluster.until(lambda: log)
         runner, epochs = a._components.runner, a.running()
         await cluster.advance(2)
-        assert runner.work_ages(runner._clock()) == {"0": pytest.approx(2, abs=0.5)}
+        assert runner.lookups.work_ages(runner._clock()) == {"0": pytest.approx(2, abs=0.5)}
         runner.restart("0")
         runner.restart("unknown")
         await cluster.until(lambda: len(log) == 4, within_s=9)

@@ -1,0 +1,110 @@
+"""Finds an executor's shards for requests and reports. `ShardRunner` adds and removes them."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Any, Final
+
+from shard_coordinator.executor.shards.departures import Departures
+from shard_coordinator.executor.shards.shard_run import ShardRun
+from shard_coordinator.ownership.activity import Rank
+from shard_coordinator.ownership.chains import admits, rank_of_local_call
+from shard_coordinator.ownership.shard import Shard
+
+
+class ShardLookups:
+    """A view of the runner's shards. The runner also adds to `used` and `departures`."""
+
+    def __init__(
+        self,
+        runs: dict[str, ShardRun],
+        *,
+        is_assigned: Callable[[str], bool],
+        is_exiting: Callable[[], bool],
+        clock: Callable[[], float],
+    ) -> None:
+        self.used: Final[set[str]] = set()  # includes each key in use; any thread adds to it
+        self.departures: Final = Departures()
+        self._runs: Final = runs
+        self._is_assigned: Final = is_assigned
+        self._is_exiting: Final = is_exiting
+        self._clock: Final = clock
+
+    def owned(self, key: str) -> Shard | None:
+        """Return the shard's handle if it has started, may act and admits requests."""
+        shard = self._runs.get(key)
+        if shard is None or not shard.is_serving:
+            return None
+        handle = shard.handle
+        activity = handle.activity
+        if handle.may_act() and not activity.is_closed:
+            activity.was_requested = True
+            if shard.is_task_finished:
+                shard.run_finished_task_again()
+            return handle
+        activity.touch()  # a caller waits for its stop, which therefore gets an early turn
+        return None
+
+    def admitting(self, key: str, rank: Rank | None) -> Shard | None:
+        """Like `owned`, for a call of this rank, which a closed shard may admit too."""
+        return self.owned(key) or self._admitting_late(key, lambda: rank)
+
+    def admitting_caller(self, key: str) -> Shard | None:
+        """Like `admitting`, for a call that the running code makes in this process."""
+        return self.owned(key) or self._admitting_late(key, rank_of_local_call)
+
+    def _admitting_late(self, key: str, find_rank: Callable[[], Rank | None]) -> Shard | None:
+        """Return a closed shard that still has its state, its lease and work, if it admits a call.
+
+        The rank is found last, because most local calls are for the keys of other executors.
+        """
+        shard = self._runs.get(key)
+        if shard is None or not (shard.is_serving and shard.handle.may_act()):
+            return None
+        activity = shard.handle.activity
+        return shard.handle if activity.work() and admits(activity, find_rank()) else None
+
+    def may_arrive(self, key: str) -> bool:
+        """Whether a request should wait for a shard that takes none at present."""
+        shard = self._runs.get(key)
+        if self._is_exiting() or (shard is not None and shard.state.is_started):
+            return False
+        has_just_left = self.departures.is_recent(key, self._clock())
+        return not has_just_left or self._is_assigned(key)
+
+    def started(self) -> list[Shard]:
+        """Return the handles of the shards that have started and whose stop has not begun."""
+        return [s.handle for s in self._runs.values() if s.state.is_started and s.state.is_granted]
+
+    def in_use(self) -> list[Shard]:
+        """Like `started`, but only the shards with a request or block in progress."""
+        in_use = []
+        for key in sorted(self.used.copy()):
+            self.used.remove(key)  # first, so that no request begins unseen
+            shard = self._runs.get(key)
+            if shard is not None and shard.handle.activity.requests():
+                self.used.add(key)
+                if shard.state.is_started and shard.state.is_granted:
+                    in_use.append(shard.handle)
+        return in_use
+
+    def granted(self) -> list[Shard]:
+        """Like `started`, but with the shards whose start is in progress."""
+        return [s.handle for s in self._runs.values() if s.state.is_granted]
+
+    def holds(self, handle: Shard) -> bool:
+        """Whether this run of the shard has neither failed to start nor finished stopping."""
+        shard = self._runs.get(handle.key)
+        return shard is not None and shard.handle is handle
+
+    def is_started(self, handle: Shard) -> bool:
+        """Whether this run of the shard has completed its start and still may act."""
+        return self.holds(handle) and self._runs[handle.key].state.is_started and handle.may_act()
+
+    def work_ages(self, now: float) -> dict[str, float]:
+        """Return the age in seconds of the oldest running work of each shard that has any."""
+        work = {shard.key: shard.activity.work() for shard in self.in_use()}
+        return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
+
+    def key_of_task(self, task: asyncio.Task[Any]) -> str | None:
+        """Return the key of the shard whose run has the task. Thread-safe."""
+        return next((key for key, one in self._runs.copy().items() if one.has_task(task)), None)
