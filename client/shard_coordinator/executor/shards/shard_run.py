@@ -378,6 +378,10 @@ class ShardRun:
             has_lease=self.handle.may_save(),
         )
 
+    def has_failed_or_lost_lease(self) -> bool:
+        """Whether the stop that has just returned is unclean for one of these two reasons."""
+        return self.has_run_failed or not self.handle.may_save()
+
     def abandon(self) -> list[asyncio.Task[None]]:
         """End without a stop, because the executor has ended. Return the tasks that are ending."""
         self.begin_stop()
