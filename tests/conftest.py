@@ -137,8 +137,9 @@ async def virtual_time() -> AsyncIterator[VirtualTime]:
 
 
 @pytest.fixture
-def _no_garbage_collection() -> Iterator[None]:
-    """A scan of earlier tests' objects would be charged to whichever shard's code triggers it."""
+def _no_stray_cpu() -> Iterator[None]:
+    """A first import or a garbage collection is charged to whichever shard's code causes it."""
+    pytest.importorskip("anyio").get_available_backends()  # imports them
     gc.disable()
     yield
     gc.enable()

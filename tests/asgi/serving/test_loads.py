@@ -22,7 +22,7 @@ from tests.client.cluster import NAMESPACE
 from tests.client.cpu_use import assert_shares, burn_cpu, compute
 from tests.waiting import until
 
-pytestmark = [pytest.mark.long, pytest.mark.usefixtures("_no_garbage_collection")]
+pytestmark = [pytest.mark.long, pytest.mark.usefixtures("_no_stray_cpu")]
 
 CPU_S = 0.3
 

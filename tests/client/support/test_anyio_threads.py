@@ -18,7 +18,7 @@ from shard_coordinator.testing import LocalCluster
 from tests.client.cpu_use import assert_shares, burn_cpu
 from tests.client.support.hooked_executors import executor_with, wait_forever
 
-pytestmark = pytest.mark.usefixtures("_no_garbage_collection")
+pytestmark = pytest.mark.usefixtures("_no_stray_cpu")
 
 ORIGINAL = inspect.unwrap(to_thread.run_sync)
 
