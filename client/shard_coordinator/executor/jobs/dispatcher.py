@@ -132,7 +132,7 @@ class Dispatcher:
     def _begin_or_skip(self, job: ShardJob, run: ShardRun, now_ms: int) -> None:
         check, due_ms = job.check_of_next_run, job.due_ms(now_ms)
         was_off = check is not None and check.was_off_before(due_ms)
-        if (was_off or job.leaves_no_gap) and self._begin_check(job, run, now_ms):
+        if (was_off or job.runs_back_to_back) and self._begin_check(job, run, now_ms):
             if not job.definition.wakes:
                 run.handle.activity.touch()  # as the run would
         elif check is not None and was_off:

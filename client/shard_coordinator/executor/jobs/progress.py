@@ -174,7 +174,7 @@ class ShardJob:
         return check.time_ahead_of(due_ms, now_ms)
 
     @property
-    def leaves_no_gap(self) -> bool:
+    def runs_back_to_back(self) -> bool:
         """Whether each run lasts until the next is due, so that a check can only delay one."""
         return self.schedule is not None and self.usual_ms >= self.schedule.period_ms
 
