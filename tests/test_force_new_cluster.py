@@ -3,6 +3,8 @@
 import random
 import shutil
 
+import pytest
+
 from coordinator.core.commands import Bootstrap, RecoverCluster
 from coordinator.force_new_cluster import recover_from_journal
 from coordinator.runtime.clock import SystemClock
@@ -11,6 +13,7 @@ from tests.ports import free_ports
 from tests.waiting import until
 
 
+@pytest.mark.heavy
 async def test_a_recovery_since_the_snapshot_does_not_count_as_the_forced_one(
     tmp_path, monkeypatch
 ):

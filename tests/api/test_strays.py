@@ -54,6 +54,7 @@ async def wait_for_gauge(api: ApiClient, ns_path: str, name: str, value: float) 
     await until(has_value)
 
 
+@pytest.mark.heavy
 async def test_running_a_released_shard_raises_a_metric_and_an_event(api: ApiClient):
     ns_path, old_epoch, new_epoch = await create_handed_off_shard(api)
     events_path = f"{ns_path}/events?kind=shard_double_owned"

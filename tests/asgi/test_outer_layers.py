@@ -319,6 +319,7 @@ async def test_starlettes_outer_layers_harm_no_handler_that_does_without(
     assert [await workers.get_json("/k/x", via=via) for via in "ab"] == ["ann", "ann"]
 
 
+@pytest.mark.heavy
 async def test_litestars_outer_layers_find_the_user_again_in_the_owner(workers: WebWorkers):
     class Authentication(AbstractAuthenticationMiddleware):
         async def authenticate_request(self, _connection):

@@ -122,6 +122,7 @@ def test_a_method_that_never_converges_is_an_error() -> None:
         run_until_stable(MovesBackAndForth(), placement_of(a=[1.0], b=[]))
 
 
+@pytest.mark.heavy
 @pytest.mark.skipif(not solver.is_installed(), reason="OR-tools is not installed")
 def test_the_solver_finds_the_best_placement_of_a_few_shards() -> None:
     best = solver.improve(placement_of(a=[3, 3, 2, 2, 2], b=[]), seconds=1)

@@ -72,6 +72,7 @@ async def test_only_a_confirmed_restore_makes_the_former_main_a_standby(tmp_path
             await operator.shard(NAMESPACE, removed)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("situation", ["election", "one executor left", "own backup in a hold"])
 async def test_a_restore_makes_no_standby_of_a_namespace_in_use(tmp_path, situation):
     async with Recovery(tmp_path) as recovery:
@@ -139,6 +140,7 @@ def make_no_standby():
     return patch("coordinator.api.admin.restore._makes_standby", return_value=False)
 
 
+@pytest.mark.heavy
 async def test_a_switch_back_waits_for_a_missing_node(tmp_path):
     async with Recovery(tmp_path) as recovery:
         await recovery.switch("replaced")
@@ -244,6 +246,7 @@ async def test_a_restore_marks_a_removed_tenant_that_its_pin_would_start_again(t
         assert [one.items for one in listed if one.is_destructive] == [["t1"]]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("situation", "status", "result"),
     [("healthy", 200, "restored"), ("host is off", 200, "restored"), ("outage", 409, "failing")],

@@ -74,6 +74,7 @@ async def test_after_the_upgrade_only_a_patch_to_the_default_budget_stores_a_sco
     assert not cluster.jobs_policy.balancer.budget_caps_all
 
 
+@pytest.mark.heavy
 async def test_a_connected_old_member_holds_back_a_new_field(cluster: UpgradingCluster):
     await cluster.start_with_old_n3_stopped()
     await cluster.start_node("n3", OLD_VERSION)

@@ -179,6 +179,7 @@ TOML_VALUES = st.recursive(
 FIELDS = ["role", "sha256", "namespaces", "hosts", "requests_per_s", "expires_at", "capacity_max"]
 
 
+@pytest.mark.heavy
 @settings(derandomize=True, max_examples=100, deadline=None)
 @given(
     fields=st.dictionaries(st.sampled_from(FIELDS), TOML_VALUES, max_size=7),

@@ -63,6 +63,7 @@ async def test_every_path_resolves_to_its_route_and_variables(index, route):
     assert await dispatch_directly(index, make_mocked_request(route.method, path)) == FELL_BACK
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "route", NAMESPACE_ROUTES, ids=lambda route: f"{route.method} {route.path}"
 )

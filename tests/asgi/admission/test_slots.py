@@ -109,6 +109,7 @@ async def test_a_key_with_many_quick_requests_gets_its_share_of_the_time():
         assert sum(not request.done() for request in quick) < 20
 
 
+@pytest.mark.heavy
 async def test_a_key_is_not_shut_out_after_one_long_request():
     async with open_pool(2) as pool:
         pool.send("0", 100)
@@ -127,6 +128,7 @@ async def test_a_stream_holds_its_slot_and_a_background_task_does_not():
         assert lease_now_s() - began_at == pytest.approx(3, abs=0.1)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("wait_s", [0.1, 20])
 @pytest.mark.parametrize("waits_for", ["upload", "download", "file", "program"])
 async def test_a_request_gives_up_its_slot_after_a_second_of_waiting_for_its_client(
@@ -272,6 +274,7 @@ async def test_a_key_with_waiting_requests_is_neither_idle_nor_work_nor_a_connec
         assert (activity.idle_s, activity.work(), activity.is_connected) == (0, {}, False)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["balance", "drain", "exit"])
 async def test_waiting_requests_follow_their_key_while_others_hold_all_slots(event):
     async with open_pool(1) as pool:

@@ -211,6 +211,7 @@ async def test_a_write_runs_if_its_client_leaves_after_the_crowding(
     await workers.wait_for_event("digest called")
 
 
+@pytest.mark.heavy
 async def test_a_watched_read_whose_client_leaves_during_a_move_never_runs(workers: WebWorkers):
     may_stop = asyncio.Event()
 

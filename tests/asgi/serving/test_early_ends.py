@@ -174,6 +174,7 @@ async def test_min_idle_s_lets_a_key_that_was_never_found_leave_a_full_namespace
         assert [await service.get(key) for key in ("old", "new")] == [404, status]
 
 
+@pytest.mark.heavy
 async def test_a_key_that_restarts_after_a_lost_lease_may_have_been_found():
     async with serving(state=in_memory, max_shards=1) as service:
         await service.get("old")
@@ -200,6 +201,7 @@ async def test_a_key_whose_restart_fails_after_a_lost_lease_has_started_before(o
         assert await service.keys() == ["old"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("ends", ["for room", "timeout"])
 @pytest.mark.parametrize("changed_by", ["request", "task"])
 async def test_an_unsaved_key_does_not_end_while_its_database_is_down(ends, changed_by):

@@ -53,6 +53,7 @@ def connect(file):
     return contextlib.closing(sqlite3.connect(file, isolation_level=None))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_cloned", [False, True])
 async def test_a_worker_with_its_own_file_takes_no_keys_and_says_why(workers, is_cloned, caplog):
     async def is_closed():

@@ -36,6 +36,7 @@ async def service():
         yield service
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("layers", [0, 2])
 @pytest.mark.parametrize(
     ("method", "response", "waits"),
@@ -299,6 +300,7 @@ async def test_with_show_unsaved_reads_go_on_in_an_outage_unless_they_change_the
         assert (await service.call(read, "GET")).status == 503
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("is_poll", [False, True])
 @pytest.mark.parametrize("event", ["drain", "exit"])
 async def test_a_stop_lets_a_response_wait_for_its_save(service, event, is_poll):

@@ -319,6 +319,7 @@ async def test_a_patient_client_gets_its_item_after_an_outage(service, fault, la
     assert (reply.status, reply.body, reply.began_s > lasts_s) == (200, b"1", True)
 
 
+@pytest.mark.heavy
 async def test_a_stream_keeps_its_item_while_many_keys_take_turns_to_fail(service):
     async def parts():
         yield "1"

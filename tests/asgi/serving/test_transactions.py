@@ -190,6 +190,7 @@ async def test_a_stream_is_not_delayed_by_a_dependency_but_ends_after_its_commit
     assert (reply.saved, reply.is_complete) == ([{}, {}, {"k": 1}], True)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("layers", [0, 1])
 async def test_a_response_does_not_wait_for_the_block_of_a_task(service, layers):
     async def handler(request: Request):

@@ -43,6 +43,7 @@ def showing(status):
 # Other responses
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("layers", [0, 1])
 @pytest.mark.parametrize(
     ("method", "status", "waits"),
@@ -116,6 +117,7 @@ async def test_in_an_outage_a_key_with_an_awaited_change_refuses_before_the_hand
     assert (await service.call(read, "GET")).body == b'{"count":1}'
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_generator", [False, True])
 @pytest.mark.parametrize(
     ("begins_s", "takes_s", "leaves_after_s", "outage_s", "status"),
@@ -167,6 +169,7 @@ async def test_reads_that_wait_for_a_write_leave_the_slots_to_other_keys(has_gen
     assert (other.status, other.took_s < 0.5) == (200, True)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "fields",
     [

@@ -19,6 +19,7 @@ def is_busy(rooms):
     return bool(runner.waits.busy(runner.lookups.in_use(), lease_now_s()))
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", EVENTS)
 @pytest.mark.parametrize("count", [1, 2, 3, 33, 90])
 async def test_a_stop_answers_a_short_backlog(event, count, caplog):
@@ -29,6 +30,7 @@ async def test_a_stop_answers_a_short_backlog(event, count, caplog):
     assert "dropped" not in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["drain", "exit"])
 @pytest.mark.parametrize(("part", "delay_s"), [(50, 0.03), (1, 0.005)])
 @pytest.mark.parametrize("padding", [0, 50_000])

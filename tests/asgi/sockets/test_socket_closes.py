@@ -309,6 +309,7 @@ async def test_a_member_that_does_not_read_cuts_no_broadcast(is_receiving):
         assert (client.received, rooms.log) == (["hello", 1012], ["left", "saved"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("request_s", [0, 0.15, 1.5])
 @pytest.mark.parametrize("event", ["drain", "exit"])
 async def test_calls_lose_only_the_frame_that_crosses_the_close(event, request_s):
@@ -347,6 +348,7 @@ async def test_paused_requests_do_not_begin_during_the_last_served_message():
         assert await rooms.stop() < 6.5
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["drain", "exit"])
 @pytest.mark.parametrize("shape", ["cancelled", "catches errors", "awaited", "cancelled late"])
 async def test_a_generator_saves_although_its_task_broadcasts_to_listeners(

@@ -80,6 +80,7 @@ async def test_slow_rooms_finish_their_messages_together_at_an_exit():
         assert (rooms.log.count(1012), rooms.log.count("saved")) == (40, 40)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("age_s", "finish_s", "wait_s"), [(0, 300, 8.25), (5, 300, 3.25), (20, 300, 0), (0, 2, 2)]
 )

@@ -77,6 +77,7 @@ async def test_a_batch_for_a_lost_machine_reaches_the_next_owner():
     assert handled == {"x": 1}
 
 
+@pytest.mark.heavy
 async def test_another_clusters_executor_with_the_same_port_and_name_takes_no_batch():
     (port,) = free_ports(1)
     async with (

@@ -199,6 +199,7 @@ async def test_a_reused_address_of_a_member_gets_no_token(other_server):
         assert set(hosts.token_recipients) == {"service", "old1", "new3"}
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("endpoints", [["old1"], ["service"], OLD])
 @pytest.mark.parametrize(
     "other_server", [other_cluster_that_rejects_the_token, other_cluster_without_the_namespace]

@@ -301,6 +301,7 @@ async def test_a_restore_skips_only_the_removals_of_what_has_gone(
     assert paging.request is forward
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("seconds", "only"), [(0, ""), (15, ""), (math.inf, "/shards/k")])
 async def test_a_wait_for_a_deletion_ends_with_the_stop(cluster, paging, seconds, only):
     async def stop(shard):
@@ -318,6 +319,7 @@ async def test_a_wait_for_a_deletion_ends_with_the_stop(cluster, paging, seconds
         assert stopped == ["k"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("seconds", "only"),
     [(0, ""), (2, ""), (25, ""), (2, "/job-runs/"), (math.inf, "/v1/namespaces None")],

@@ -122,6 +122,7 @@ async def running_service(task=None):
             yield Service(cluster, executor, router, operator)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "way", [Service.by_call, Service.by_batch, Service.by_switchboard, Service.by_block]
 )

@@ -110,6 +110,7 @@ class FailingLookups:
         return Response(self.fault, {"server": "proxy"}, b"")
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("fault", ["down", "election", "silence", 502, 404, 200, 429])
 async def test_calls_for_new_keys_outlast_a_short_outage(cluster, send, fault):
     is_of_nodes = fault in {"down", "election"}

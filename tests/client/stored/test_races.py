@@ -216,6 +216,7 @@ async def test_a_running_jobs_changes_are_saved_within_a_second(store):
         assert keys.stored.memory()[0] == 0
 
 
+@pytest.mark.heavy
 async def test_a_key_that_gets_a_use_while_many_are_dropped_stays(store):
     async with opened(store, idle_s=1, concurrency=1000) as keys:
         for _ in range(2):

@@ -88,6 +88,7 @@ async def test_a_request_that_begins_after_the_last_save_is_discarded(shared, da
     assert "second" not in database.row
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("place", ["task", "thread"])
 async def test_a_callers_second_change_is_discarded(shared, place):
     shard, stored = shared

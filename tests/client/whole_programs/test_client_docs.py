@@ -204,6 +204,7 @@ async def test_the_backlog_example_gets_relief_for_a_full_pool():
         assert busy & b.running().keys()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("block", ["outbox", "signal"])
 async def test_the_state_examples_send_what_they_accept_and_then_end(block, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

@@ -30,6 +30,7 @@ async def hang(_shard):
 
 
 # An executor whose stop has hung does not deregister, so it is still listed when it comes back.
+@pytest.mark.heavy
 @pytest.mark.parametrize("on_stop", [noop, hang])
 async def test_epochs_rise_with_every_move(clusters, callback_log, on_stop):
     older, newer = clusters

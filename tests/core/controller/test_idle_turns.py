@@ -255,6 +255,7 @@ def status_after_the_last_exit():
     return world, lambda _: world.soft_state.stats.plan is None
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     "begin",
     [

@@ -247,6 +247,7 @@ def test_a_worker_that_no_other_reaches_fails_a_strict_drain():
     assert (strict(world), result_of(world).backed_off) == ("failing", ["c0"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("pause_s", [0.0, 0.3, 0.6, 3.0])
 @pytest.mark.parametrize(
     ("update", "result"), [(HealthReport(1.0), "ok"), (NEVER_PASSED, "failing")]

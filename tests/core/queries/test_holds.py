@@ -137,6 +137,7 @@ def test_unevenness_that_no_move_improves_matters_only_on_a_nearly_full_executor
     assert is_even == ("blocked/capacity" not in holds)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("shards", "load", "capacity", "is_pinned", "is_reported"),
     [

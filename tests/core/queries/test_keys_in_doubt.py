@@ -64,6 +64,7 @@ def results_on_leader_and_follower(world):
     return run_to_completion(read_results(world)), run_to_completion(follower)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("has_marks", [True, False])
 @pytest.mark.parametrize(
     "seed", [*range(10), *(pytest.param(seed, marks=pytest.mark.long) for seed in range(10, 40))]

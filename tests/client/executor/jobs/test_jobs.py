@@ -71,6 +71,7 @@ async def test_each_due_time_runs_once(site, event, duration_s):
     assert site.gaps_s("0") == [HOUR, HOUR]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", [lose_lease, leave])
 @pytest.mark.parametrize("catches", [False, True])
 async def test_an_interrupted_run_is_repeated_with_the_same_due(site, event, catches):
@@ -127,6 +128,7 @@ async def test_a_first_due_time_before_the_records_are_read_is_not_skipped(site)
     await site.cluster.until(lambda: site.done)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("new", ["shard", "job", "schedule"])
 async def test_a_crash_just_after_a_start_skips_no_first_due_time(site, new):
     schedule = {"cron": "1 8 * * *"}  # it is 8:00
@@ -152,6 +154,7 @@ async def test_a_crash_just_after_a_start_skips_no_first_due_time(site, new):
     assert [due.isoformat() for due in site.done["0"]] == ["2027-01-15T08:01:00+00:00"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("schedule", "waits"),
     [({"cron": "1 8 * * *"}, True), ({"every": DAY}, False), ({"every": 5}, False)],

@@ -306,6 +306,7 @@ async def test_reads_at_different_times_move_nothing(offset_s):
                 assert (len(runs.starts), runs.finished) == (6, ["f"])
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("rows", [set("abcde"), set("a")], ids=["alone", "beside a hold"])
 async def test_a_lookup_does_not_run_a_removed_key(rows):
     table = Table(SIX)

@@ -57,6 +57,7 @@ async def after_the_removal():
         yield fleet
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("then", ["stays", "moves"])
 async def test_a_key_that_requests_start_again_ends_only_once(then):
     async with after_the_removal() as fleet:

@@ -57,6 +57,7 @@ async def iterate_in_a_child(shard, log):
     await asyncio.gather(iterate_a_variable(shard, log), forever())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["owner", "task", "generator", "callbacks"])
 @pytest.mark.parametrize(
     "run", [iterate, iterate_a_variable, iterate_through_another, iterate_in_a_child]
@@ -588,6 +589,7 @@ async def test_a_clean_up_is_not_taken_for_a_lost_cancellation(run):
     assert await log_of_move(run) == ["saved"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["owner", "task", "generator", "callbacks"])
 async def test_a_lost_cancellation_is_repeated_before_a_lost_lease_ends(kind):
     async def run(_shard, log):

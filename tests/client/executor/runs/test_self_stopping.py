@@ -150,6 +150,7 @@ async def test_a_key_that_leaves_its_list_finishes_its_work_and_can_come_back():
         await cluster.until(lambda: log == ["began", "done", "began"], within_s=120)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(("event", "limit_s"), [("drain", 30), ("exit", 20)])
 @pytest.mark.parametrize("has_block", [True, False])
 async def test_a_task_is_cancelled_once_at_the_limit(event, limit_s, has_block, caplog):

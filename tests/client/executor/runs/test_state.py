@@ -157,6 +157,7 @@ async def test_an_unused_shard_ends_although_its_task_changes_the_state(kind, ca
     assert "held_value" not in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("option", [{"idle_timeout_s": 3}, {"min_idle_s": 1, "max_shards": 1}])
 async def test_a_shard_whose_work_has_failed_does_not_end_before_that_work_is_done(option):
     rows, epochs = Rows(), set()
@@ -238,6 +239,7 @@ async def test_a_failed_task_restarts_with_the_state_in_memory_and_skips_no_save
     assert (rows.loads, rows.saved) == (1, {"0": [0, 1, 2]})
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("style", ["cancelled", "stops itself", "thread"])
 async def test_a_failed_state_stops_the_task_first_and_both_start_again(style):
     log, broken = [], asyncio.Event()

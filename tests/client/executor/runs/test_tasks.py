@@ -167,6 +167,7 @@ async def job_loop_in_gather(shard, log):
     await asyncio.gather(job_loop(shard, log), forever())
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("loop", [job_loop, job_loop_in_a_group, job_loop_in_gather])
 @pytest.mark.parametrize("limit_s", [None, 1])
 async def test_a_job_ends_first_within_its_limit_and_the_clean_up_is_not_cut(loop, limit_s):
@@ -297,6 +298,7 @@ async def test_a_task_that_swallows_its_cancellation_is_cancelled_again(caplog):
     assert "task_cancelled_again" in caplog.text
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("offset_s", [0.1, 0.4, 0.7])
 async def test_a_task_that_swallows_its_cancellation_ends_before_the_next_owner_starts(offset_s):
     log = []
@@ -513,6 +515,7 @@ async def count(cursor):
         await asyncio.sleep(0.3)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["task", "shard"])
 async def test_a_poller_that_holds_its_stored_cursor_is_balanced_and_saved(kind):
     saved, last = {}, {}

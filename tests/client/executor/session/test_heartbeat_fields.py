@@ -182,6 +182,7 @@ async def test_traffic_that_cannot_be_sent_does_not_cost_the_lease(traffic, is_o
     assert caplog.text.count("reports_rejected") == (traffic is not failing_traffic)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("place", ["start", "task", "stop", "keys", "store"])
 async def test_no_request_has_the_credentials_in_an_error(place):
     text, bodies = "cannot reach postgres://app:MADEUP@db/app", []

@@ -90,6 +90,7 @@ async def test_a_restart_of_the_only_executor_is_clean(starts, kind, back_within
         assert await starts.next_on("a")
 
 
+@pytest.mark.heavy
 async def test_an_exit_confirms_more_stops_than_fit_in_a_request(starts):
     keys = [str(number) for number in range(450)]
     async with starts.executor("a") as a:

@@ -335,6 +335,7 @@ async def stop_during(request, event, **options):
                 return task.exception(), bank.rows["0"]
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["drain", "exit"])
 @pytest.mark.parametrize(
     "form", [Bank.transfer, Bank.in_a_block, Bank.in_a_child_of_a_block, Bank.around_a_block]

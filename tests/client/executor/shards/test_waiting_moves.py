@@ -93,6 +93,7 @@ async def test_a_move_waits_for_a_job_while_the_shard_serves(fleet: Fleet, has_e
     assert fleet.events == ["job done", "a stops x", "b starts x"]
 
 
+@pytest.mark.heavy
 async def test_a_job_that_outlasts_the_limit_is_cancelled_before_the_stop(fleet: Fleet):
     fleet.spawn(fleet.job(10_000))
     await fleet.begin_move()

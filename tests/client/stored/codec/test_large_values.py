@@ -414,6 +414,7 @@ def test_a_serializer_with_other_bytes_each_time_causes_no_second_write():
     assert codec.is_same_value(codec.encode(value), snapshot)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("unknown", [{}, {"later": 1}])
 @pytest.mark.parametrize("is_changed", [False, True])
 def test_a_serializer_that_adds_the_time_causes_no_write_as_time_passes(unknown, is_changed):

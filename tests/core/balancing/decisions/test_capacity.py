@@ -149,6 +149,7 @@ def test_a_shard_above_the_mark_hides_no_shortage(big, simulated_max, low_mark, 
     assert needed(world.run_for(seconds=10)) == 5
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("pools", [(), (EMPTY_POOL,)], ids=["no_pools", "pools"])
 @pytest.mark.parametrize("simulated_max", [0, capacity.SIMULATED_SHARDS_MAX])
 @pytest.mark.parametrize(

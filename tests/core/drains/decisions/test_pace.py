@@ -94,6 +94,7 @@ def stalled_world(how="task"):
     return world
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("how", ["task", "start", "job"])
 def test_failing_shards_stay_in_flight_through_an_election_for_five_minutes(how):
     world = stalled_world(how)
@@ -161,6 +162,7 @@ def test_the_executor_on_which_moved_shards_fail_can_be_drained_at_once():
     assert begin_drain(world, "e2").run_for(25).shard_counts["e3"] == 12
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("size", ["memory", "load"])
 @pytest.mark.parametrize("has_to_wait", [False, True])
 def test_the_biggest_shards_go_first_from_outside_the_window(size, has_to_wait, monkeypatch):

@@ -442,6 +442,7 @@ def test_only_a_full_pool_probes_a_worker_as_soon_as_it_stays_up(
     assert (excluded(world.run_for(20)) == set()) == is_probed
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 def test_a_worker_that_dies_only_with_shards_gets_nothing_but_probes(has_fixed_name):
     world = fleet((7,) * 4)
@@ -513,6 +514,7 @@ def test_a_fleet_that_has_crashed_twice_at_once_is_ready(has_fixed_name):
     assert not any(backoff_cause(world.soft_state, worker.name) for worker in workers)
 
 
+@pytest.mark.heavy
 @both_kinds_of_name
 def test_two_workers_that_always_crash_together_lose_their_shards(has_fixed_name):
     world = fleet()

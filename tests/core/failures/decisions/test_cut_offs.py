@@ -39,6 +39,7 @@ def repair(world: World) -> None:
         worker.unreachable_since.clear()
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize(
     ("names", "reporters", "targets", "both_ways", "expected"),
     [

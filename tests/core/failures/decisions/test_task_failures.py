@@ -265,6 +265,7 @@ def test_tasks_that_work_between_their_failures_stay(attempt_s, did_work, shards
     assert is_shown is (did_work is None)
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("flag", ["may_have_worked", "worked_before"])
 @pytest.mark.parametrize("executors", [1, 3])
 def test_a_task_that_may_get_work_done_is_reported_but_never_parked(flag, executors):

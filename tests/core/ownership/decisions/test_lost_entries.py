@@ -190,6 +190,7 @@ def evict_e1(world: World):
     return "e1"
 
 
+@pytest.mark.heavy
 @every_recovery
 @pytest.mark.parametrize("runs_shards", [True, False])
 @pytest.mark.parametrize(

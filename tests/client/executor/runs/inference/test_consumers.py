@@ -66,6 +66,7 @@ def errors(caplog):
     return [one.getMessage().split()[0] for one in caplog.records if one.levelname == "ERROR"]
 
 
+@pytest.mark.heavy
 @each_event
 @pytest.mark.parametrize(("shape", "limit"), LOSSLESS)
 async def test_a_consumer_stops_after_its_open_blocks_without_loss(shape, limit, event, caplog):
@@ -111,6 +112,7 @@ async def test_a_loop_may_start_the_message_that_it_has(event):
     assert consumer.lost == 0
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("event", ["drain", "exit"])
 @pytest.mark.parametrize(
     ("shape", "job", "lost_max"),
