@@ -21,6 +21,7 @@ from tests.client.stored.model import KEYS, LIMITS, InjectedError, Model, Versio
 
 CALL_S = 0.5  # in place of 5 s, so that statements expire during the test
 WRITE = Table.write
+ER_LOCK_DEADLOCK = 1213
 
 
 def create_history(db):
@@ -90,10 +91,18 @@ class Database:
         where = f"WHERE state_key = '{rng.choice(KEYS)}'"
         if rng.random() < 0.02:
             change = f"value = '[{-next(numbers)}]', version = version + 1, epoch = 0"
-            self.db.execute(f"UPDATE shard_state SET {change} {where}")  # noqa: S608
+            self.edit(f"UPDATE shard_state SET {change} {where}")  # noqa: S608
         elif rng.random() < 0.02 and not self.may_insert_late():
             # If a first write is unconfirmed, nothing tells a deletion from the loss of that write.
-            self.db.execute(f"DELETE FROM shard_state {where} AND version > 1")  # noqa: S608
+            self.edit(f"DELETE FROM shard_state {where} AND version > 1")  # noqa: S608
+
+    def edit(self, statement):
+        """MariaDB may roll it back, to end a deadlock with a save. The history then lacks it."""
+        try:
+            self.db.execute(statement)
+        except Exception as error:
+            if error.args[:1] != (ER_LOCK_DEADLOCK,):
+                raise
 
     def heal(self):
         self.failure_ratio = 0
