@@ -3,7 +3,8 @@
 import pytest
 
 from shard_coordinator.wire.call_tickets import digest_of, ticket_for
-from tests.api.client import ApiClient, namespace_name
+from tests.api.client import ApiClient, api_client, namespace_name, wait_until_ready
+from tests.api.nodes import cluster_settings, running_nodes
 
 pytestmark = pytest.mark.asyncio(loop_scope="session")
 
@@ -43,18 +44,28 @@ async def test_an_executor_can_check_its_tickets_but_cannot_make_any(api: ApiCli
     assert ticket != ticket_for(key, "wss://h1:7000#other")
 
 
-async def test_no_other_response_and_no_repr_shows_the_key(api: ApiClient, node, caplog):
+async def test_no_other_response_and_no_repr_shows_the_key(caplog):
+    """It has its own node, because other tests may leave the shared one no room for a backup."""
     caplog.set_level("DEBUG")
-    ns_path = await api.create_namespace()
-    await api.join(ns_path, "e1", call_address=PORT)
-    await api.look_up_owner(ns_path, "a")
-    [key] = await call_keys(api, ns_path)
-    parts = ("", "/routing", "/executors", "/executors/e1", "/events", "/export", "/shards/a")
-    for path in ("/metrics", "/v1/backup", "/v1/namespaces", *(ns_path + part for part in parts)):
-        async with api.session.get(api.base_url + path) as response:
-            assert response.status == 200, path
-            assert key.encode() not in await response.read(), path
-    assert key not in repr(node.store.state.namespaces[namespace_name(ns_path)].info)
+    async with running_nodes(*cluster_settings()) as (node,), api_client(node) as api:
+        await wait_until_ready(api)
+        ns_path = await api.create_namespace()
+        await api.join(ns_path, "e1", call_address=PORT)
+        await api.look_up_owner(ns_path, "a")
+        [key] = await call_keys(api, ns_path)
+        parts = ("", "/routing", "/executors", "/executors/e1", "/events", "/export", "/shards/a")
+        for path in ("/metrics", "/v1/namespaces", *(ns_path + part for part in parts)):
+            async with api.session.get(api.base_url + path) as response:
+                assert response.status == 200, path
+                assert key.encode() not in await response.read(), path
+        pages = [await api.get("/v1/backup")]
+        while token := pages[-1].body.get("next_page"):
+            pages.append(await api.get(f"/v1/backup?page={token}"))
+        assert {page.status for page in pages} == {200}
+        backup = b"".join(page.raw for page in pages)
+        assert namespace_name(ns_path).encode() in backup
+        assert key.encode() not in backup
+        assert key not in repr(node.store.state.namespaces[namespace_name(ns_path)].info)
     assert key not in caplog.text
 
 
