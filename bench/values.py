@@ -24,7 +24,7 @@ import pydantic
 
 from bench.cli import Result, add_rounds_option, make_parser, print_result
 from bench.samples import Samples
-from shard_coordinator.stored.codec.value_options import codec_and_default
+from shard_coordinator.codec.value_options import codec_and_default
 
 SIZES_KB: Final = (1, 50, 200)
 _ROW_BYTES: Final = 50

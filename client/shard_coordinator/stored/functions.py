@@ -11,10 +11,10 @@ from shard_coordinator._support.frameworks.calls import call_store_function
 from shard_coordinator._support.user_code.callbacks import exit_as_error, is_async
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 from shard_coordinator._support.user_code.thread_cpu import charged_as_caller
+from shard_coordinator.codec.codecs import Codec
 from shard_coordinator.errors import FencedOut
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.backends import BATCH_MAX, Abilities, Comparison, UnsavableError
-from shard_coordinator.stored.codec.codecs import Codec
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.function_contexts import await_in_own_context, call_in_own_context
 

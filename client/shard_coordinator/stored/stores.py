@@ -9,6 +9,8 @@ from dataclasses import dataclass
 from typing import Any, Final, TypedDict, Unpack, overload
 
 from shard_coordinator._support.parsing.keys import Key, key_text
+from shard_coordinator.codec import codecs
+from shard_coordinator.codec.value_options import codec_and_default
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard, participants_of
@@ -17,8 +19,6 @@ from shard_coordinator.stored import calls, other_keys
 from shard_coordinator.stored.backends import Backend, Limits, note_pool
 from shard_coordinator.stored.cache import Cache, not_saved
 from shard_coordinator.stored.call_answers import CallAnswer
-from shard_coordinator.stored.codec import codecs
-from shard_coordinator.stored.codec.value_options import codec_and_default
 from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.shared_tables import TableUser
 from shard_coordinator.stored.database.sql import SqlBackend

@@ -22,8 +22,8 @@ from shard_coordinator import (
     Unavailable,
     shard_for,
 )
+from shard_coordinator.codec.codecs import PlainJson
 from shard_coordinator.fencing import Token
-from shard_coordinator.stored.codec.codecs import PlainJson
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded
 from shard_coordinator.stored.stores import watched_cache
 from tests.client.handles import running_shard

@@ -8,6 +8,8 @@ from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from shard_coordinator._support.parsing.keys import is_valid_key
+from shard_coordinator.codec.codecs import Codec
+from shard_coordinator.codec.json_values import with_escapes
 from shard_coordinator.errors import FencedOut, Refused
 from shard_coordinator.fencing.tokens import Token, fenced_out
 from shard_coordinator.stored.backends import (
@@ -18,8 +20,6 @@ from shard_coordinator.stored.backends import (
     UnsavableError,
     changed_outside,
 )
-from shard_coordinator.stored.codec.codecs import Codec
-from shard_coordinator.stored.codec.json_values import with_escapes
 from shard_coordinator.stored.database.databases import (
     CONNECT_S,
     LOCK_WAIT_S,

@@ -16,10 +16,10 @@ import msgspec
 import pydantic
 import pytest
 
-from shard_coordinator.stored.codec import json_values, partial_loads
-from shard_coordinator.stored.codec.codecs import PlainJson
-from shard_coordinator.stored.codec.contents import digest_of
-from shard_coordinator.stored.codec.typed_json import TypedJson
+from shard_coordinator.codec import json_values, partial_loads
+from shard_coordinator.codec.codecs import PlainJson
+from shard_coordinator.codec.contents import digest_of
+from shard_coordinator.codec.typed_json import TypedJson
 
 pytestmark = pytest.mark.filterwarnings("ignore:Pydantic serializer")
 

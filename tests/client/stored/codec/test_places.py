@@ -15,8 +15,8 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from shard_coordinator.stored.codec.codecs import PlainJson
-from shard_coordinator.stored.codec.typed_json import TypedJson
+from shard_coordinator.codec.codecs import PlainJson
+from shard_coordinator.codec.typed_json import TypedJson
 from tests.client.stored.codec.places import PLACES, Box, Many, in_each_place
 
 DAY = dt.date(2026, 1, 2)

@@ -10,7 +10,7 @@ import pytest
 from msgspec import UNSET
 from pydantic.dataclasses import dataclass
 
-from shard_coordinator.stored.codec.typed_json import TypedJson
+from shard_coordinator.codec.typed_json import TypedJson
 
 LIMITS = {"seats": math.inf, "debt": [-math.inf]}
 

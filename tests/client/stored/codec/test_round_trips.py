@@ -18,7 +18,7 @@ import msgspec
 import pydantic
 import pytest
 
-from shard_coordinator.stored.codec.value_options import codec_and_default
+from shard_coordinator.codec.value_options import codec_and_default
 
 SEEDS = range(int(os.environ.get("SEEDS", "100")))
 DAY, ID = dt.date(2026, 1, 2), uuid.UUID(int=7)

@@ -12,7 +12,7 @@ import pydantic
 import pytest
 from typing_extensions import TypedDict
 
-from shard_coordinator.stored.codec.typed_json import TypedJson
+from shard_coordinator.codec.typed_json import TypedJson
 from tests.asgi.examples import write_examples
 from tests.client.stored.codec.places import PLACES
 

@@ -17,7 +17,7 @@ import pytest
 from cryptography.fernet import Fernet
 
 from shard_coordinator import SqlStore
-from shard_coordinator.stored.codec import json_values
+from shard_coordinator.codec import json_values
 
 DAY = dt.date(2026, 1, 2)
 Size = enum.Enum("Size", {"SMALL": "small"})

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final
 
-from shard_coordinator.stored.codec.schema_nodes import Schema, definitions_in, nodes, text_at
+from shard_coordinator.codec.schema_nodes import Schema, definitions_in, nodes, text_at
 
 _CLASSES_MAX: Final = 1024
 _EXCLUSIONS: Final = ("serialization_exclude", "serialization_exclude_if")

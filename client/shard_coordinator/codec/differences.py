@@ -5,9 +5,9 @@ import math
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 
-from shard_coordinator.stored.codec.contents import digest_of
-from shard_coordinator.stored.codec.json_values import JSON_SCALARS, Path, colliding_keys, path_text
-from shard_coordinator.stored.codec.parts import (
+from shard_coordinator.codec.contents import digest_of
+from shard_coordinator.codec.json_values import JSON_SCALARS, Path, colliding_keys, path_text
+from shard_coordinator.codec.parts import (
     MISSING,
     find_step,
     is_container,

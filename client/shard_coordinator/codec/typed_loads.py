@@ -24,20 +24,20 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as infos
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.annotations import (
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.annotations import (
     substituted,
     type_info,
     types_in,
     variables_in,
     without_alias,
 )
-from shard_coordinator.stored.codec.pydantic_dataclasses import (
+from shard_coordinator.codec.pydantic_dataclasses import (
     adapter_of,
     custom_fields,
     is_pydantic_class,
 )
-from shard_coordinator.stored.codec.pydantic_dumps import dump
+from shard_coordinator.codec.pydantic_dumps import dump
 
 NEW_ROW_PREFIX: Final = b" "
 _CLASSES_MAX: Final = 1024

@@ -11,10 +11,10 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, compress, repeat
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.item_pairs import pair_with_json
-from shard_coordinator.stored.codec.json_values import JSON_CONTAINERS, JSON_SCALARS
-from shard_coordinator.stored.codec.parts import (
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.item_pairs import pair_with_json
+from shard_coordinator.codec.json_values import JSON_CONTAINERS, JSON_SCALARS
+from shard_coordinator.codec.parts import (
     MISSING,
     SEQUENCES,
     find_step,

@@ -10,17 +10,17 @@ import uuid
 from collections.abc import Callable
 from typing import Any, Final
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.differences import (
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.differences import (
     MASK,
     differences,
     is_comparable,
     require_true_row,
 )
-from shard_coordinator.stored.codec.field_warnings import FieldWarnings
-from shard_coordinator.stored.codec.fingerprints import fingerprint
-from shard_coordinator.stored.codec.parts import SEQUENCES, parts_of
-from shard_coordinator.stored.codec.stand_ins import with_stand_ins
+from shard_coordinator.codec.field_warnings import FieldWarnings
+from shard_coordinator.codec.fingerprints import fingerprint
+from shard_coordinator.codec.parts import SEQUENCES, parts_of
+from shard_coordinator.codec.stand_ins import with_stand_ins
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 

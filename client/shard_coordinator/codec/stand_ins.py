@@ -16,9 +16,9 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored.codec import pydantic_dumps
-from shard_coordinator.stored.codec.outlines import Outline, outline_of, saved_attributes
-from shard_coordinator.stored.codec.plain_values import JSON_SCALARS, in_own_order, is_plain
+from shard_coordinator.codec import pydantic_dumps
+from shard_coordinator.codec.outlines import Outline, outline_of, saved_attributes
+from shard_coordinator.codec.plain_values import JSON_SCALARS, in_own_order, is_plain
 
 _flatten: Final = chain.from_iterable
 

@@ -2,9 +2,9 @@
 
 from typing import Any, Final
 
-from shard_coordinator.stored.codec.json_values import has_stock_method
-from shard_coordinator.stored.codec.parts import Plan
-from shard_coordinator.stored.codec.schema_nodes import Schema, definitions_in, nodes, text_at
+from shard_coordinator.codec.json_values import has_stock_method
+from shard_coordinator.codec.parts import Plan
+from shard_coordinator.codec.schema_nodes import Schema, definitions_in, nodes, text_at
 
 _CONTAINERS: Final[dict[Any, Plan]] = {"list": list, "dict": dict}
 _WRAPPERS: Final = {"definitions", "default", "nullable"}

@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.json_values import JSON_SCALARS
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.json_values import JSON_SCALARS
 
 SEQUENCES: Final = (list, tuple, deque, set, frozenset)
 MISSING: Final = object()

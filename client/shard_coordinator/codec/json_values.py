@@ -20,8 +20,8 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored.codec import plain_values, pydantic_dumps
-from shard_coordinator.stored.codec.stand_ins import with_stand_ins
+from shard_coordinator.codec import plain_values, pydantic_dumps
+from shard_coordinator.codec.stand_ins import with_stand_ins
 
 Path = list[str | int]
 OnConversion = Callable[[Path, str, Any], None]

@@ -3,23 +3,23 @@
 import functools
 from typing import Any, Final
 
-from shard_coordinator.stored.codec import (
+from shard_coordinator.codec import (
     json_values,
     pydantic_dataclasses,
     pydantic_dumps,
     typed_loads,
 )
-from shard_coordinator.stored.codec.annotations import classes_in, without_alias
-from shard_coordinator.stored.codec.codecs import Codec
-from shard_coordinator.stored.codec.differences import differences
-from shard_coordinator.stored.codec.field_warnings import FieldWarnings
-from shard_coordinator.stored.codec.outlines import levels_of
-from shard_coordinator.stored.codec.parts import Plan
-from shard_coordinator.stored.codec.plans import plan_for
-from shard_coordinator.stored.codec.pydantic_schemas import has_serializer
-from shard_coordinator.stored.codec.stand_ins import with_stand_ins
-from shard_coordinator.stored.codec.typed_keys import KeyWithUnknownFields, TypedCodec, TypedKey
-from shard_coordinator.stored.codec.unknown_fields import UnknownFields, has_more
+from shard_coordinator.codec.annotations import classes_in, without_alias
+from shard_coordinator.codec.codecs import Codec
+from shard_coordinator.codec.differences import differences
+from shard_coordinator.codec.field_warnings import FieldWarnings
+from shard_coordinator.codec.outlines import levels_of
+from shard_coordinator.codec.parts import Plan
+from shard_coordinator.codec.plans import plan_for
+from shard_coordinator.codec.pydantic_schemas import has_serializer
+from shard_coordinator.codec.stand_ins import with_stand_ins
+from shard_coordinator.codec.typed_keys import KeyWithUnknownFields, TypedCodec, TypedKey
+from shard_coordinator.codec.unknown_fields import UnknownFields, has_more
 
 
 class TypedJson(TypedCodec):

@@ -16,9 +16,9 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as infos
 
-from shard_coordinator.stored.codec import pydantic_dataclasses
-from shard_coordinator.stored.codec.annotations import classes_in, field_annotations, type_info
-from shard_coordinator.stored.codec.plain_values import has_own_order
+from shard_coordinator.codec import pydantic_dataclasses
+from shard_coordinator.codec.annotations import classes_in, field_annotations, type_info
+from shard_coordinator.codec.plain_values import has_own_order
 
 _SEQUENCES: Final = (list, tuple, deque, set, frozenset)
 _CLASSES_MAX: Final = 1024

@@ -17,11 +17,11 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from shard_coordinator.stored.codec.codecs import LARGE_BYTES
-from shard_coordinator.stored.codec.contents import digest_of
-from shard_coordinator.stored.codec.differences import is_equal, require_true_row
-from shard_coordinator.stored.codec.json_values import raw_members
-from shard_coordinator.stored.codec.parts import Plan, without_root_model
+from shard_coordinator.codec.codecs import LARGE_BYTES
+from shard_coordinator.codec.contents import digest_of
+from shard_coordinator.codec.differences import is_equal, require_true_row
+from shard_coordinator.codec.json_values import raw_members
+from shard_coordinator.codec.parts import Plan, without_root_model
 
 _PIECES_MAX: Final = 16  # per container; a piece has a fixed cost, and a changed one is loaded
 # Pieces only add work for a key that is checked once, or whose items all change each time. They are

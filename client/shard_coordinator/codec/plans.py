@@ -8,9 +8,9 @@ from typing import Any, Final
 
 from msgspec import inspect as infos
 
-from shard_coordinator.stored.codec.annotations import types_in
-from shard_coordinator.stored.codec.parts import Plan
-from shard_coordinator.stored.codec.pydantic_schemas import is_declarative_model, model_plan
+from shard_coordinator.codec.annotations import types_in
+from shard_coordinator.codec.parts import Plan
+from shard_coordinator.codec.pydantic_schemas import is_declarative_model, model_plan
 
 _RECORDS: Final = (infos.DataclassType, infos.StructType)
 # A `Struct` or a number is loaded as fast as it could be compared with an earlier one.

@@ -5,16 +5,16 @@ import functools
 from collections.abc import Callable
 from typing import Any
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.annotations import without_alias
-from shard_coordinator.stored.codec.codecs import (
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.annotations import without_alias
+from shard_coordinator.codec.codecs import (
     Codec,
     Converted,
     Converter,
     JsonOrBytes,
     PlainJson,
 )
-from shard_coordinator.stored.codec.typed_json import TypedJson
+from shard_coordinator.codec.typed_json import TypedJson
 
 
 def codec_and_default(

@@ -5,9 +5,9 @@ from collections import defaultdict
 from collections.abc import Callable, Hashable, Mapping
 from typing import Any
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.json_values import JSON_SCALARS
-from shard_coordinator.stored.codec.parts import parts_of, step_text
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.json_values import JSON_SCALARS
+from shard_coordinator.codec.parts import parts_of, step_text
 
 Items = Mapping[int, Any]  # by index
 

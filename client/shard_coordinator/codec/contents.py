@@ -20,8 +20,8 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored.codec.fingerprints import fingerprint
-from shard_coordinator.stored.codec.parts import SEQUENCES, attributes_of
+from shard_coordinator.codec.fingerprints import fingerprint
+from shard_coordinator.codec.parts import SEQUENCES, attributes_of
 
 _NUMBERS: Final = {int, float, bool, type(None)}
 _TEXTS: Final = {str, type(None)}

@@ -7,14 +7,14 @@ from typing import Any, Final
 
 import msgspec
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.annotations import may_contain_itself
-from shard_coordinator.stored.codec.codecs import LARGE_BYTES, Codec, UserCodec
-from shard_coordinator.stored.codec.contents import digest_of
-from shard_coordinator.stored.codec.differences import MASK, differences, is_comparable
-from shard_coordinator.stored.codec.partial_loads import PartialLoader
-from shard_coordinator.stored.codec.parts import Plan
-from shard_coordinator.stored.codec.unknown_fields import Field, UnknownFields
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.annotations import may_contain_itself
+from shard_coordinator.codec.codecs import LARGE_BYTES, Codec, UserCodec
+from shard_coordinator.codec.contents import digest_of
+from shard_coordinator.codec.differences import MASK, differences, is_comparable
+from shard_coordinator.codec.partial_loads import PartialLoader
+from shard_coordinator.codec.parts import Plan
+from shard_coordinator.codec.unknown_fields import Field, UnknownFields
 
 _NO_SNAPSHOTS: Final = (b"", b"")
 

@@ -3,8 +3,8 @@
 import logging
 from typing import Final
 
-from shard_coordinator.stored.codec.json_values import Path, path_text
-from shard_coordinator.stored.codec.parts import FieldName
+from shard_coordinator.codec.json_values import Path, path_text
+from shard_coordinator.codec.parts import FieldName
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 

@@ -13,11 +13,11 @@ from collections.abc import Callable, Container, Iterable, Mapping
 from itertools import chain
 from typing import Any, Final
 
-from shard_coordinator.stored.codec import json_values
-from shard_coordinator.stored.codec.item_pairs import content_of, pair_with_originals
-from shard_coordinator.stored.codec.json_values import Path
-from shard_coordinator.stored.codec.layouts import Column, Layout, forms_by_step
-from shard_coordinator.stored.codec.parts import SEQUENCES, declared_steps, is_container
+from shard_coordinator.codec import json_values
+from shard_coordinator.codec.item_pairs import content_of, pair_with_originals
+from shard_coordinator.codec.json_values import Path
+from shard_coordinator.codec.layouts import Column, Layout, forms_by_step
+from shard_coordinator.codec.parts import SEQUENCES, declared_steps, is_container
 
 Field = tuple[type, Any]
 """A record's class, and the name of a field that this class lacks."""
