@@ -5,7 +5,9 @@ A router sends lists of `Ask`, `Drop` and `Tickets`. The owner sends lists of `A
 fit its type fails only its own call.
 
 Versions talk to each other during a deploy. A later one may add fields at the end of a frame, and
-outcomes that mean "unknown" to this one. Any other change needs a new `CALLS_PROTOCOL`.
+outcomes that mean "unknown" to this one. Any other change needs a new protocol. The two ends agree
+on the newest one that both have, and `wire.protocol == OLD_PROTOCOL` tells either of them that the
+other is a worker of 0.21.0. A link within one process has no `protocol`, and speaks the newest.
 """
 
 import enum
@@ -14,7 +16,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
-CALLS_PROTOCOL: Final = "shard-calls/1"  # for ALPN
+OLD_PROTOCOL: Final = "shard-calls/1"
+CALLS_PROTOCOLS: Final = ("shard-calls/2", OLD_PROTOCOL)  # for ALPN, the preferred one first
 VALUE_BYTES_MAX: Final = 16 << 20  # a value delays the other calls of its link
 FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
 FRAME_BYTES: Final = 128  # counted for each frame beside its value

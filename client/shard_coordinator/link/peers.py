@@ -29,7 +29,7 @@ from shard_coordinator.network.tls_contexts import StandardContext
 class LinkClient[L: BaseLink](abc.ABC):
     """Keeps one link to each worker that this process sends requests to."""
 
-    protocol: str
+    protocols: tuple[str, ...]
     advice: str
     """What to check if no link opens."""
 
@@ -38,7 +38,7 @@ class LinkClient[L: BaseLink](abc.ABC):
         # The certificate is compared with the fingerprint in the address instead.
         self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
         self._context.minimum_version = ssl.TLSVersion.TLSv1_3
-        self._context.set_alpn_protocols([self.protocol])
+        self._context.set_alpn_protocols(self.protocols)
         self._links: Final[dict[str, asyncio.Future[L | str]]] = {}  # or why there is none
         self._open: Final[dict[str, L]] = {}
         self._tasks: Final[set[asyncio.Task[None]]] = set()

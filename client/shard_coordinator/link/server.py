@@ -25,7 +25,7 @@ _GOODBYE_TIMEOUT_S: Final = 2.0
 class LinkServer(abc.ABC):
     """Accepts links. A subclass decides from whom, and serves their requests."""
 
-    protocol: str
+    protocols: tuple[str, ...]  # the preferred one first
     has_unix_socket: bool
     _credentials: Credentials
 
@@ -42,7 +42,7 @@ class LinkServer(abc.ABC):
     ) -> str:
         """Open the port and the Unix socket, and return the address to register."""
         context = self._credentials.server_context()
-        context.set_alpn_protocols([self.protocol])
+        context.set_alpn_protocols(self.protocols)
 
         def create_wire() -> Wire:
             return Wire(self._connected)
@@ -73,7 +73,7 @@ class LinkServer(abc.ABC):
         await cancel_tasks(self._connections)
 
     def _connected(self, wire: Wire) -> None:
-        if self._is_closing or wire.has_other_protocol(self.protocol):
+        if self._is_closing or wire.has_other_protocol(self.protocols):
             wire.transport.abort()
         else:
             task = asyncio.create_task(self._accept(wire))

@@ -6,7 +6,7 @@ The first message in each direction belongs to the handshake in `peers`. An empt
 import asyncio
 import math
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from typing import Any, Final, cast
 
 import msgspec
@@ -42,6 +42,7 @@ class Wire(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
     tls: Any  # the connection's `ssl.SSLObject`, or None on a Unix socket
+    protocol: str | None = None  # on which the two ends of a TLS connection have agreed
 
     def __init__(self, on_connected: Callable[[Wire], object] = lambda _wire: None) -> None:
         self._loop: Final = asyncio.get_running_loop()
@@ -60,9 +61,9 @@ class Wire(asyncio.BufferedProtocol):
         """The same without pings, which the other worker also sends if nothing reaches it."""
         self._responded_at = -math.inf
 
-    def has_other_protocol(self, protocol: str) -> bool:
-        """Whether the other end of a TLS connection has not agreed to this protocol."""
-        return self.tls is not None and self.tls.selected_alpn_protocol() != protocol
+    def has_other_protocol(self, protocols: Collection[str]) -> bool:
+        """Whether the other end of a TLS connection has agreed to none of these protocols."""
+        return self.tls is not None and self.protocol not in protocols
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """Keep forked children from hiding this worker's crash by holding the socket open."""
@@ -71,6 +72,8 @@ class Wire(asyncio.BufferedProtocol):
         if socket is not None and socket.fileno() >= 0:
             close_in_children(self, [socket.fileno()])
         self.tls = transport.get_extra_info("ssl_object")
+        if self.tls is not None:
+            self.protocol = self.tls.selected_alpn_protocol()
         self._on_connected(self)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the protocol's name

@@ -153,7 +153,7 @@ _REJECTIONS: Final = frozenset({Outcome.REJECTED, Outcome.NO_TICKET})
 class CallLinks(LinkClient[CallLink]):
     """Keeps one link to each executor that the router has called."""
 
-    protocol = frames.CALLS_PROTOCOL
+    protocols = frames.CALLS_PROTOCOLS
     advice = "check firewalls, and SHARDCTL_PEER_HOST or SHARDCTL_ADVERTISE_HOST of that executor"
 
     def __init__(self, keys: CallKeys) -> None:
@@ -174,7 +174,7 @@ class CallLinks(LinkClient[CallLink]):
         return await self._connect_by_tls(address)
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
-        if wire.has_other_protocol(self.protocol):
+        if wire.has_other_protocol(self.protocols):
             raise ConnectionRefusedError("that port takes no calls of this version")
         wire.write_handshake(name, self._keys.tickets(address))
         refusal, _ = await wire.read_handshake()

@@ -25,7 +25,7 @@ _log: Final = logging.getLogger("shard_coordinator.asgi")
 class PeerClient(LinkClient[Link]):
     """Keeps one link to each worker that this one forwards to."""
 
-    protocol = PROTOCOL
+    protocols = (PROTOCOL,)
     advice = "check firewalls, and `peer_host` or `advertise_host` of that worker"
 
     def __init__(self, credentials: Credentials) -> None:
@@ -48,7 +48,7 @@ class PeerClient(LinkClient[Link]):
         return wire.open_link()
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
-        if wire.has_other_protocol(PROTOCOL):
+        if wire.has_other_protocol(self.protocols):
             raise ConnectionRefusedError("the worker's kit is too old for this one; upgrade it")
         purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
         wire.write_handshake(name, self._credentials.proof_for(address, purpose))

@@ -17,7 +17,7 @@ from shard_coordinator.routing.router import Router
 class PeerServer(LinkServer):
     """Accepts links from the workers that are, or recently were, registered in the namespace."""
 
-    protocol = PROTOCOL
+    protocols = (PROTOCOL,)
     has_unix_socket = True
 
     def __init__(

@@ -14,7 +14,7 @@ from shard_coordinator.executor.calls.handlers import Handlers
 from shard_coordinator.executor.calls.incoming import NO_TICKET, OwnerLink, digests_of
 from shard_coordinator.executor.components import Components
 from shard_coordinator.link.addresses import PeerAddress, WorkerAddress, read_address
-from shard_coordinator.link.call_frames import CALLS_PROTOCOL
+from shard_coordinator.link.call_frames import CALLS_PROTOCOLS
 from shard_coordinator.link.health import TICK_S, PeerHealth
 from shard_coordinator.link.in_process import Listener
 from shard_coordinator.link.own_ip import local_ip
@@ -27,7 +27,7 @@ _log: Final = logging.getLogger("shard_coordinator.executor")
 class CallPort(LinkServer):
     """One executor's port, and the links on it."""
 
-    protocol = CALLS_PROTOCOL
+    protocols = CALLS_PROTOCOLS
     has_unix_socket = False
 
     def __init__(self, components: Components, handlers: Handlers) -> None:
