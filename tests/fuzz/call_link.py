@@ -12,8 +12,8 @@ from typing import Final
 import msgspec
 
 from shard_coordinator import Executor, Method, errors
-from shard_coordinator.executor.calls.handlers import Handlers
 from shard_coordinator.executor.calls.port import CallPort
+from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome, Tickets
 from shard_coordinator.link.portable import describe_error
@@ -54,7 +54,7 @@ async def serve(data: bytes) -> tuple[Connection, list[object]]:
     receiver = SimpleNamespace(arrival=lambda *_: asyncio.sleep(0))
     port = CallPort(
         SimpleNamespace(heartbeats=SimpleNamespace(joined=joined, response=response)),
-        Handlers(executor._served, runner, receiver, None, None),
+        Stages(executor._served, runner, receiver, None, None),
     )
     connection = Connection(Wire(port._connected))
     tasks = [*port._connections]

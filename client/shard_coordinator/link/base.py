@@ -1,9 +1,11 @@
-"""What `wire`, `health` and `repair` need of a link, whether it carries web requests or calls."""
+"""What all links share, whether they carry web requests or calls."""
 
 import abc
+import asyncio
+import contextvars
 import math
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Final
 
 
 class BaseLink(abc.ABC):
@@ -17,6 +19,11 @@ class BaseLink(abc.ABC):
     batch_bytes_max: float = math.inf
     """A longer message ends the connection."""
 
+    def __init__(self) -> None:
+        self.loop: Final = asyncio.get_running_loop()
+        self._context: Final = contextvars.copy_context()  # a flush belongs to no one request
+        self._is_flush_due = False
+
     @abc.abstractmethod
     def receive(self, batch: bytes) -> bool:
         """Act on a message. Return False if the connection must end."""
@@ -24,6 +31,16 @@ class BaseLink(abc.ABC):
     @abc.abstractmethod
     def flush(self) -> None:
         """Send what is queued."""
+
+    def flush_soon(self) -> None:
+        """Flush after this iteration of the event loop, so that its frames share a write."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self.loop.call_soon(self._end_iteration, context=self._context)
+
+    def _end_iteration(self) -> None:
+        self._is_flush_due = False
+        self.flush()
 
     @abc.abstractmethod
     def end(self) -> None:

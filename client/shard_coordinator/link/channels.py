@@ -217,13 +217,12 @@ class Link(BaseLink):
     channels: dict[int, Channel]
 
     def __init__(self, send_batch: Callable[[bytes], None], on_open: OnOpen | None = None) -> None:
-        self.loop: Final = asyncio.get_running_loop()
+        super().__init__()
         self.channels = {}
         self.is_at_owner: Final = on_open is not None
         self._send_batch: Final = send_batch
         self._on_open: Final = on_open
         self._unsent: list[_Frame] = []
-        self._is_flush_due = False
         self._burst_ends_at = -math.inf
         self._unchecked: list[int] = []  # channels, for `check_later`
         self._checked_once: list[int] = []
@@ -248,9 +247,7 @@ class Link(BaseLink):
     def write(self, number: int, kind: Kind, payload: object) -> _Frame:
         """Queue a frame. It leaves with the next `flush`, at the latest after this iteration."""
         frame = [number, kind, msgspec.Raw(_encode(payload))]
-        if not self._is_flush_due:
-            self._is_flush_due = True
-            self.loop.call_soon(self._end_iteration)
+        self.flush_soon()
         self._unsent.append(frame)
         return frame
 
@@ -282,10 +279,6 @@ class Link(BaseLink):
         self._checked_once, self._unchecked, self._slow_check = self._unchecked, [], None
         if self._checked_once:
             self._slow_check = self.loop.call_later(_SLOW_CHECK_S, self._check_slow)
-
-    def _end_iteration(self) -> None:
-        self._is_flush_due = False
-        self.flush()
 
     def flush(self) -> None:
         """Send the queued frames."""

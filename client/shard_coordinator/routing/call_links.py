@@ -4,8 +4,6 @@ A call waits in its link's queue until it is written, which is at once unless th
 can have begun only from then on, and until its owner rejects it.
 """
 
-import asyncio
-import contextvars
 import logging
 from collections import deque
 from typing import Final, Protocol
@@ -45,14 +43,12 @@ class CallLink(BaseLink):
     batch_bytes_max = frames.BATCH_BYTES_MAX
 
     def __init__(self, wire: Wire, keys: CallKeys) -> None:
+        super().__init__()
         self.channels = {}
         self._wire: Final = wire
         self._keys: Final = keys
-        self._loop: Final = asyncio.get_running_loop()
-        self._context: Final = contextvars.copy_context()
         self._queue: Final[deque[int]] = deque()
         self._notes: list[frames.CallerFrame] = []  # the frames that are not calls
-        self._is_flush_due = False
         self._opened = 0
         self._has_one_caller = True  # as the last message of answers suggests
         wire.on_room = self.flush
@@ -69,8 +65,8 @@ class CallLink(BaseLink):
         self._queue.append(number)
         if is_alone:
             self.flush()
-        elif not self._is_flush_due:
-            self._flush_soon()
+        else:
+            self.flush_soon()
 
     def withdraw(self, call: Outgoing) -> None:
         """Let go of a call, and ask its owner not to begin it."""
@@ -88,16 +84,7 @@ class CallLink(BaseLink):
 
     def _send_note(self, frame: Drop | Tickets) -> None:
         self._notes.append(frame)
-        if not self._is_flush_due:
-            self._flush_soon()
-
-    def _flush_soon(self) -> None:
-        self._is_flush_due = True
-        self._loop.call_soon(self._end_iteration, context=self._context)
-
-    def _end_iteration(self) -> None:
-        self._is_flush_due = False
-        self.flush()
+        self.flush_soon()
 
     def flush(self) -> None:
         """Write the queued frames, as far as the socket takes them."""

@@ -5,8 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from shard_coordinator.executor.calls import incoming
-from shard_coordinator.executor.calls.incoming import OwnerLink, Phase
+from shard_coordinator.executor.calls import owner_link
+from shard_coordinator.executor.calls.incoming import Phase
+from shard_coordinator.executor.calls.owner_link import OwnerLink
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.call_frames import Answer, Ask, Outcome
 from shard_coordinator.link.wire import Wire
@@ -81,7 +82,7 @@ async def test_a_goodbye_covers_no_call_that_has_begun_and_lets_no_other_begin()
 
 
 async def test_an_owner_begins_no_calls_for_a_router_that_reads_no_answers(monkeypatch):
-    monkeypatch.setattr(incoming, "_REJECTIONS_MAX", 1)
+    monkeypatch.setattr(owner_link, "_REJECTIONS_MAX", 1)
     connection, _, begun = owner_end()
     connection.get_write_buffer_size = lambda: 1 << 30
     connection.wire.pause_writing()

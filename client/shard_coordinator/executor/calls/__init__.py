@@ -1,5 +1,6 @@
 """The owner's side of `Router.ask`.
 
-`port` admits routers, `incoming` reads their calls and writes the answers, and `handlers` runs each
-call. `methods` has what the program has registered, and `threads` limits the plain handlers.
+`port` admits routers, and `owner_link` reads their calls and writes the answers. `stages` takes
+each call through the modules of its stages. `methods` has what the program has registered, and
+`incoming` the record of a call.
 """

@@ -10,8 +10,8 @@ from typing import Final
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.executor.calls.handlers import Handlers
-from shard_coordinator.executor.calls.incoming import NO_TICKET, OwnerLink, digests_of
+from shard_coordinator.executor.calls.owner_link import NO_TICKET, OwnerLink, digests_of
+from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.executor.components import Components
 from shard_coordinator.link.addresses import PeerAddress, WorkerAddress, read_address
 from shard_coordinator.link.call_frames import CALLS_PROTOCOLS
@@ -30,11 +30,11 @@ class CallPort(LinkServer):
     protocols = CALLS_PROTOCOLS
     has_unix_socket = False
 
-    def __init__(self, components: Components, handlers: Handlers) -> None:
+    def __init__(self, components: Components, stages: Stages) -> None:
         super().__init__(PeerHealth(_log))
         self._components: Final = components
         self._heartbeats: Final = components.heartbeats
-        self._handlers: Final = handlers
+        self._stages: Final = stages
         self._resources: Final = contextlib.ExitStack()
         self._expired: set[OwnerLink] = set()  # the idle links without a ticket at the last tick
 
@@ -89,7 +89,7 @@ class CallPort(LinkServer):
             await super().close()
 
     async def _end_requests(self) -> None:
-        await self._handlers.close()
+        await self._stages.close()
 
     def _valid_digests(self) -> Collection[str]:
         return self._heartbeats.response.ticket_digests
@@ -101,4 +101,4 @@ class CallPort(LinkServer):
         return "", NO_TICKET if digests_of(proof).isdisjoint(self._valid_digests()) else ""
 
     def _open_link(self, wire: Wire, proof: str) -> OwnerLink:
-        return wire.attach(OwnerLink(wire, proof, self._valid_digests, self._handlers.begin))
+        return wire.attach(OwnerLink(wire, proof, self._valid_digests, self._stages.begin))

@@ -1,0 +1,124 @@
+"""The first stage of a call. It finds the method, a place within the limits, and the shard.
+
+Until its handler begins, a call can be refused or sent to the next owner without harm. So each wait
+that can come before the handler is here.
+"""
+
+import asyncio
+from collections.abc import Mapping
+from typing import Any, Final
+
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming, Phase
+from shard_coordinator.executor.calls.limits import CallLimits
+from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.threads import ThreadLimits
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.states import ShardStates
+from shard_coordinator.link.call_frames import Outcome
+from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.attempts import RETRY_MAX_S
+from shard_coordinator.routing.receipts import Receiver
+
+_REFUSAL_MARGIN_S: Final = 1.0  # so that a refusal reaches its caller before the deadline
+_WAIT_MAX_S: Final = 86_400.0  # a caller's timeout may be infinite, and a timer may not
+
+
+class Admission:
+    """Decides which calls of one executor begin, and when."""
+
+    def __init__(
+        self,
+        served: Mapping[str, Served],
+        runner: ShardRunner,
+        receiver: Receiver,
+        states: ShardStates[Any] | None,
+    ) -> None:
+        self.tasks: Final[set[asyncio.Task[None]]] = set()
+        """Those of the calls that have had to wait, before or in their handler."""
+        self._served: Final = served
+        self._lookups: Final = runner.lookups
+        self._pacer: Final = runner.pacer
+        self._receiver: Final = receiver
+        self._states: Final = states
+        self._loop: Final = asyncio.get_running_loop()
+        self._limits: Final = CallLimits()
+        self._thread_limits: Final = ThreadLimits()
+        self._is_closed = False
+
+    def close(self) -> None:
+        """Accept no more calls."""
+        self._is_closed = True
+
+    def accept(self, call: Incoming) -> Served | None:
+        """Return the call's method, or refuse the call."""
+        frame = call.frame
+        if self._is_closed:
+            call.fail(Outcome.REJECTED, "the executor is exiting")
+        elif (served := self._served.get(frame.method)) is None:
+            text = "its owner has no handler; deploy owners first"
+            self._refuse(call, Outcome.UNKNOWN_METHOD, text)
+        elif self.tasks and (overload := self._limits.overload(served, frame.key)):
+            self._refuse(call, Outcome.OVERLOADED, overload)
+        else:
+            return served
+        return None
+
+    def _refuse(self, call: Incoming, outcome: Outcome, text: str) -> None:
+        """Only the owner may end a call. A router also tries a former owner, and the next one."""
+        if self._lookups.admitting(call.frame.key, call.frame.chain) is None:
+            outcome, text = Outcome.REJECTED, NOT_HERE
+        call.fail(outcome, text)
+
+    def at_once(self, call: Incoming, served: Served) -> Shard | None:
+        """Return the shard of a call that has nothing to wait for."""
+        may_wait = served.is_plain or (served.method.read_only and self._states is not None)
+        if may_wait or not self._pacer.admits_step():
+            return None
+        return self._lookups.admitting(call.frame.key, call.frame.chain)
+
+    async def wait(self, call: Incoming, served: Served) -> Shard | None:
+        """Wait for the shard, for a write that a read would wait for anyway, and for a thread."""
+        frame = call.frame
+        while not self._pacer.admits_step():
+            await self._pacer.enter()
+        shard = self._lookups.admitting(frame.key, frame.chain)
+        if shard is None and frame.may_be_arriving:
+            deadline = lease_now_s() + min(RETRY_MAX_S, frame.left_s / 4)
+            shard = await self._receiver.arrival(frame.key, deadline)
+        if shard is None:
+            return None
+        if served.method.read_only and self._states is not None:
+            await self._states.wait_before_read(shard)
+        if served.is_plain:
+            depth = 0 if frame.chain is None else -frame.chain[1]
+            call.turn = self._thread_limits.turn(depth, frame.key)
+            await call.turn.wait()
+        while not self._pacer.admits_step():
+            await self._pacer.enter()
+        return self._lookups.admitting(frame.key, frame.chain)
+
+    def follow(self, call: Incoming, served: Served, task: asyncio.Task[None]) -> None:
+        """Count a call that waits. No other call can begin beside one that does not."""
+        call.task = task
+        self.tasks.add(task)
+        self._limits.add(served, call.frame)
+        if call.phase is not Phase.BEGUN:
+            # Without an answer, its caller could not know that it has not begun.
+            left_s = min(call.frame.left_s, _WAIT_MAX_S)
+            wait_s = max(left_s / 2, left_s - _REFUSAL_MARGIN_S)
+            text = "its owner could not begin it in time"
+            call.timer = self._loop.call_later(
+                wait_s, call.refuse_unless_begun, Outcome.OVERLOADED, text
+            )
+
+    def release(self, call: Incoming, served: Served) -> None:
+        """Give the places of a call that has ended to others."""
+        if call.turn is not None:
+            call.turn.end()
+        if call.task is not None:
+            self.tasks.discard(call.task)
+            self._limits.remove(served, call.frame)
+            call.task = None
+        if call.timer is not None:
+            call.timer.cancel()

@@ -1,0 +1,16 @@
+"""The stage that turns a call's bytes into its request."""
+
+from shard_coordinator.executor.calls.failures import text_of
+from shard_coordinator.executor.calls.incoming import Incoming
+from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.link.call_frames import Outcome
+
+
+def decode(call: Incoming, served: Served) -> bool:
+    """Set the call's request, or refuse the call and return False."""
+    try:
+        call.request = served.decode(call.frame.value)
+    except Exception as error:  # noqa: BLE001 - a `__post_init__` can raise anything
+        call.fail(Outcome.BAD_REQUEST, f"its owner cannot read it: {text_of(error)}")
+        return False
+    return True

@@ -1,0 +1,54 @@
+"""Answers a call that has ended without a response or a declared error.
+
+Once a handler has begun, its call is never rejected, whatever it raises, because the router would
+repeat it. For the same reason no error of the kit crosses as it is. The `TimedOut` of a handler's
+own call would tell the outer caller that nothing has run.
+"""
+
+import logging
+from typing import Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator._support.user_code.error_text import error_text
+from shard_coordinator._support.user_code.redaction import redacted
+from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming, Phase
+from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.link.call_frames import Outcome
+from shard_coordinator.routing.receipts import LOG_INTERVAL_S
+
+_log: Final = logging.getLogger("shard_coordinator.executor")
+
+
+class Failures:
+    """Answers and logs the failed calls of one executor."""
+
+    def __init__(self) -> None:
+        self._log_throttle: Final = LogThrottle(LOG_INTERVAL_S)
+
+    def answer(self, call: Incoming, served: Served, error: Exception) -> None:
+        """Answer a call for which a handler or a store has raised the error."""
+        if call.phase is Phase.BEGUN:
+            call.fail(Outcome.FAILED, text_of(error))
+        elif isinstance(error, errors.Misdirected | errors.FencedOut | errors.LeaseLost):
+            call.fail(Outcome.REJECTED, str(error))
+            return
+        else:
+            call.fail(Outcome.NO_STATE, text_of(error))
+        name = served.method.name
+        if self._log_throttle.allows(lease_now_s(), name):
+            _log.warning("call_failed method=%s shard=%r", name, call.frame.key, exc_info=error)
+
+
+def answer_without_result(call: Incoming) -> None:
+    """Answer a call that was cancelled, or has found no shard."""
+    if call.phase is Phase.BEGUN:
+        call.fail(Outcome.UNKNOWN, "the handler was cancelled")
+    else:
+        call.fail(Outcome.REJECTED, NOT_HERE)
+
+
+def text_of(error: Exception) -> str:
+    """Describe an error of user code for its caller."""
+    return redacted(error_text(error))

@@ -1,0 +1,53 @@
+"""The stage that opens a call's stored values, and holds its answer until they are saved."""
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Final
+
+from shard_coordinator import errors
+from shard_coordinator.executor.calls.failures import text_of
+from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
+from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.states import ShardStates
+from shard_coordinator.link.call_frames import Outcome
+from shard_coordinator.ownership.participants import Participants, StoreRequest
+from shard_coordinator.ownership.shard import Shard
+
+type Handle = Callable[[Incoming, Served, Shard, Any], Awaitable[Result]]
+"""The stages that run inside this one. They get the `StoredValue` of `state`, if there is one."""
+
+
+class Saves:
+    """Connects the calls of one executor with its stores."""
+
+    def __init__(self, states: ShardStates[Any] | None, participants: Participants) -> None:
+        self._states: Final = states
+        self._participants: Final = participants
+
+    def stores_of(self, served: Served, shard: Shard) -> StoreRequest | None:
+        """Return a call's use of the stores, or None if the executor has opened none."""
+        stores, is_write = None, not served.method.read_only
+        if self._states is not None:
+            stores = self._states.for_call(shard, is_write=is_write)
+        if stores is None and (create := self._participants.new_store_request) is not None:
+            stores = create(is_write=is_write)
+        return stores
+
+    async def handle_and_save(
+        self, call: Incoming, served: Served, shard: Shard, stores: StoreRequest, handle: Handle
+    ) -> Result:
+        """The result is encoded before the save, so that it shows no later change."""
+        async with stores as stored:
+            result = await handle(call, served, shard, stored)
+            if call.phase is not Phase.BEGUN:
+                return result
+            try:
+                is_success = result[0] is Outcome.RETURNED
+                await stores.wait(is_success=is_success, read_timeout_s=call.frame.left_s)
+            except Exception as error:
+                is_unknown = isinstance(error, errors.OutcomeUnknown)
+                text = f"the handler has run, but its save has not succeeded: {text_of(error)}"
+                call.fail(Outcome.UNKNOWN if is_unknown else Outcome.NOT_SAVED, text)
+                raise
+            # The save is confirmed, even if the value is lost before the use has ended.
+            call.answer(*result)
+        return result
