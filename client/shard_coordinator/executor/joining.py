@@ -10,14 +10,15 @@ from shard_coordinator.network import proxies
 
 
 async def wait_for_join(
-    components: Components, lifecycle: Lifecycle, timeout_s: float | None
+    components: Components, lifecycle: Lifecycle, timeout_s: float, began_at: float
 ) -> None:
     """Return once the executor has joined. Raises its failure, a proxy's denial or `TimedOut`."""
     heartbeats = components.heartbeats
     joined = asyncio.create_task(heartbeats.joined.wait())
     failed = asyncio.create_task(lifecycle.has_failed.wait())
+    left_s = began_at + timeout_s - asyncio.get_running_loop().time()
     try:
-        await asyncio.wait({joined, failed}, timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait({joined, failed}, timeout=left_s, return_when=asyncio.FIRST_COMPLETED)
     finally:
         joined.cancel()
         failed.cancel()

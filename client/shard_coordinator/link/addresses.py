@@ -61,6 +61,14 @@ def endpoint_of(address: str) -> str:
         return address
 
 
+def is_any_ipv6(host: str) -> bool:
+    """Whether the host is `::`, in any spelling."""
+    try:
+        return ipaddress.IPv6Address(host).is_unspecified
+    except ValueError:
+        return False
+
+
 @dataclass(frozen=True, slots=True)
 class PeerAddress:
     """See `ShardMiddleware` for their meanings. A port is a machine's first, or 0 if unset."""

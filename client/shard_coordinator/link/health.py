@@ -43,6 +43,10 @@ class _Watch:
     def is_silent(self) -> bool:
         return self._waiting_ticks >= _TICKS_UNTIL_SILENT and self._responses == self.wire.responses
 
+    @property
+    def is_heard(self) -> bool:
+        return self._idle_ticks <= _TICKS_UNTIL_PING
+
     def tick(self, *, expects_response: bool) -> None:
         if self._reads != self.wire.reads:
             self._reads = self.wire.reads
@@ -64,6 +68,7 @@ class _Watch:
 class _Failure:
     since: float
     reason: str
+    is_refusal: bool = False  # the worker has answered, but gives this process no link
     is_logged: bool = False
 
 
@@ -123,6 +128,17 @@ class PeerHealth:
         """Whether the worker's link is silent, or the last attempt to open one failed."""
         return address in self._failures
 
+    def is_refused(self, address: str) -> bool:
+        """Whether the worker has answered the last attempt to open a link, and refused it."""
+        failure = self._failures.get(address)
+        return failure is not None and failure.is_refusal
+
+    def hears_other_machine(self) -> bool:
+        """Whether a link that another machine has opened is alive. It is pinged every second."""
+        return any(
+            watch.is_heard and watch.wire.is_to_other_machine for watch in self._incoming.values()
+        )
+
     def failing_since(self) -> dict[str, float]:
         """Return when each failing worker began to fail."""
         return {address: failure.since for address, failure in self._failures.items()}
@@ -142,10 +158,12 @@ class PeerHealth:
         if failure is not None and failure.is_logged:
             self.log.info("peer_reachable address=%s", endpoint_of(address))
 
-    def note_failure(self, address: str, since: float, reason: str) -> None:
+    def note_failure(
+        self, address: str, since: float, reason: str, *, is_refusal: bool = False
+    ) -> None:
         """Record that no link to the worker could be opened."""
         failure = self._failures.setdefault(address, _Failure(since, reason))
-        failure.reason = reason
+        failure.reason, failure.is_refusal = reason, is_refusal
 
     def forget(self, address: str) -> None:
         """Drop a failure that no longer matters."""

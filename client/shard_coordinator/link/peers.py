@@ -1,29 +1,25 @@
-"""Opens authenticated connections to other workers.
-
-A worker listens on a TLS port, and its address has the fingerprint of its certificate. A process
-that has taken over the port is therefore sent nothing.
-"""
+"""Keeps authenticated links to other workers."""
 
 import abc
 import asyncio
 import contextlib
-import hashlib
 import logging
-import ssl
 from collections.abc import Collection
-from functools import partial
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.errors import Misdirected
-from shard_coordinator.link.addresses import WorkerAddress, endpoint_of, host_of
+from shard_coordinator.link.addresses import endpoint_of, host_of
 from shard_coordinator.link.base import BaseLink
+from shard_coordinator.link.dialer import Dialer
 from shard_coordinator.link.health import PeerHealth
 from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
-from shard_coordinator.network.host_names import Address, host_name
-from shard_coordinator.network.race import first_result
-from shard_coordinator.network.tls_contexts import StandardContext
+from shard_coordinator.network.host_names import host_name
+
+
+class LinkRefusedError(ConnectionRefusedError):
+    """The worker has answered, so the network is not at fault. The text says what to check."""
 
 
 class LinkClient[L: BaseLink](abc.ABC):
@@ -31,14 +27,10 @@ class LinkClient[L: BaseLink](abc.ABC):
 
     protocols: tuple[str, ...]
     advice: str
-    """What to check if no link opens."""
+    """What to check if a worker does not answer."""
 
     def __init__(self, log: logging.Logger) -> None:
-        self._context: Final = StandardContext(ssl.PROTOCOL_TLS_CLIENT)
-        # The certificate is compared with the fingerprint in the address instead.
-        self._context.check_hostname, self._context.verify_mode = False, ssl.CERT_NONE
-        self._context.minimum_version = ssl.TLSVersion.TLSv1_3
-        self._context.set_alpn_protocols(self.protocols)
+        self._dialer: Final = Dialer(self.protocols)
         self._links: Final[dict[str, asyncio.Future[L | str]]] = {}  # or why there is none
         self._open: Final[dict[str, L]] = {}
         self._tasks: Final[set[asyncio.Task[None]]] = set()
@@ -52,6 +44,10 @@ class LinkClient[L: BaseLink](abc.ABC):
         if link is None or not link.is_open or self.health.is_silent(address):
             return None
         return link
+
+    def responding(self) -> list[str]:
+        """Return the addresses whose links can take a request now."""
+        return [address for address in self._open if self.open_link(address) is not None]
 
     def connect(self, address: str, own_name: str) -> asyncio.Future[L | str]:
         """Begin to open a link, unless there is one. The result is the link or an error."""
@@ -79,7 +75,7 @@ class LinkClient[L: BaseLink](abc.ABC):
         """Return whether the worker accepts a new connection to its port."""
         with contextlib.suppress(OSError), contextlib.ExitStack() as stack:
             async with asyncio.timeout(CONNECT_TIMEOUT_S):
-                wire = await self._connect_by_tls(address)
+                wire = await self._dialer.connect(address)
                 stack.callback(wire.abort)
                 await self._shake_hands(wire, address, own_name)
                 return True
@@ -112,13 +108,14 @@ class LinkClient[L: BaseLink](abc.ABC):
             cause = str(error) or host_name(host_of(address) or "").explain_timeout(
                 f"no connection within {CONNECT_TIMEOUT_S:g} s"
             )
-            failure = f"{type(error).__name__}: {cause}; {self.advice}"
+            is_refusal = isinstance(error, LinkRefusedError)
+            failure = cause if is_refusal else f"{type(error).__name__}: {cause}; {self.advice}"
             self.health.log.debug(
                 "peer_link_failed address=%s error=%s", endpoint_of(address), failure
             )
             if address not in self.departed:
                 since = max(began_at, lease_now_s() - CONNECT_TIMEOUT_S)
-                self.health.note_failure(address, since, failure)
+                self.health.note_failure(address, since, failure, is_refusal=is_refusal)
         finally:
             del self._links[address]
             ended = self._open.pop(address, None)
@@ -128,32 +125,13 @@ class LinkClient[L: BaseLink](abc.ABC):
             if not pending.done():
                 pending.set_result(failure)
 
-    async def _connect_by_tls(self, address: str) -> Wire:
-        target = WorkerAddress.parse(address)
-        found = await host_name(target.host).resolve()
-        wire = await first_result(found, partial(self._connect_at, target), discard=Wire.abort)
-        if wire is None:
-            raise ConnectionRefusedError("another process has the worker's port")
-        return wire
-
-    async def _connect_at(self, target: WorkerAddress, address: Address) -> Wire | None:
-        """Connect to one address of the worker's host. Return None if another process is there."""
-        _, wire = await asyncio.get_running_loop().create_connection(
-            Wire, address.ip, target.port, ssl=self._context, server_hostname=target.host
-        )
-        certificate = wire.tls and wire.tls.getpeercert(binary_form=True)
-        if hashlib.sha256(certificate or b"").digest() != target.fingerprint:
-            wire.abort()
-            return None
-        return wire
-
     @abc.abstractmethod
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
         """Prove that this process may open the link. Raises OSError."""
 
     @abc.abstractmethod
     async def _connect(self, address: str) -> Wire:
-        """Return a connection, from `_connect_by_tls` unless there is a cheaper way."""
+        """Return a connection, from `_dialer` unless there is a cheaper way."""
 
     @abc.abstractmethod
     def _open_link(self, wire: Wire, address: str) -> L:

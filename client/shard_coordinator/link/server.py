@@ -4,12 +4,15 @@ import abc
 import asyncio
 import contextlib
 import logging
+import socket
 from collections.abc import Awaitable
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from shard_coordinator._support.forks import close_in_children
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.link import unix
+from shard_coordinator.link.addresses import is_any_ipv6
 from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.health import PeerHealth
 from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
@@ -20,6 +23,7 @@ if TYPE_CHECKING:  # it needs `cryptography`
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 
 _GOODBYE_TIMEOUT_S: Final = 2.0
+_TLS_HANDSHAKE_S: Final = 5.0  # a caller has given up by then
 
 
 class LinkServer(abc.ABC):
@@ -47,7 +51,17 @@ class LinkServer(abc.ABC):
         def create_wire() -> Wire:
             return Wire(self._connected)
 
-        self._servers.append(await self._loop.create_server(create_wire, host, port, ssl=context))
+        create_server = partial(
+            self._loop.create_server,
+            create_wire,
+            ssl=context,
+            ssl_handshake_timeout=_TLS_HANDSHAKE_S,
+        )
+        if is_any_ipv6(host) and socket.has_dualstack_ipv6():  # asyncio would refuse IPv4
+            both = socket.create_server((host, port), family=socket.AF_INET6, dualstack_ipv6=True)
+            self._servers.append(await create_server(sock=both))
+        else:
+            self._servers.append(await create_server(host, port))
         host, port = self._servers[0].sockets[0].getsockname()[:2]
         address = self._credentials.address(advertise_host or host, advertise_port or port)
         if self.has_unix_socket and unix.HAS_UNIX_LINKS:

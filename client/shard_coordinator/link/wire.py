@@ -42,6 +42,7 @@ class Wire(asyncio.BufferedProtocol):
 
     transport: asyncio.Transport
     tls: Any  # the connection's `ssl.SSLObject`, or None on a Unix socket
+    is_to_other_machine = False  # the two ends have different IP addresses
     protocol: str | None = None  # on which the two ends of a TLS connection have agreed
 
     def __init__(self, on_connected: Callable[[Wire], object] = lambda _wire: None) -> None:
@@ -74,6 +75,8 @@ class Wire(asyncio.BufferedProtocol):
         self.tls = transport.get_extra_info("ssl_object")
         if self.tls is not None:
             self.protocol = self.tls.selected_alpn_protocol()
+            own, other = map(transport.get_extra_info, ("sockname", "peername"))
+            self.is_to_other_machine = bool(own and other and own[0] != other[0])
         self._on_connected(self)
 
     def connection_lost(self, exc: Exception | None) -> None:  # noqa: ARG002 - the protocol's name

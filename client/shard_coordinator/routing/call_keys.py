@@ -76,6 +76,12 @@ class CallKeys:
         """Return what proves to this executor that the router may call it."""
         return Secret(" ".join(ticket_for(key, call_address) for key in self._keys))
 
+    def explain_refusal(self) -> str:
+        """Say why an owner may have refused the tickets."""
+        if self._error is None:
+            return "check that this router and that executor both reach the nodes"
+        return f"this router cannot get new keys from the nodes: {self._error}"
+
     def note_refusal(self) -> None:
         """Get the keys again, because an owner has refused them."""
         self._was_refused = True

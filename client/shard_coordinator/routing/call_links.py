@@ -13,7 +13,7 @@ from shard_coordinator.link.addresses import WorkerAddress
 from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome, Tickets
 from shard_coordinator.link.in_process import listeners
-from shard_coordinator.link.peers import LinkClient
+from shard_coordinator.link.peers import LinkClient, LinkRefusedError
 from shard_coordinator.link.wire import Wire
 from shard_coordinator.routing.call_keys import CallKeys
 
@@ -158,16 +158,16 @@ class CallLinks(LinkClient[CallLink]):
             return listener.connect()
         if not WorkerAddress.parse(address).port:  # an executor of a test has no socket
             raise ConnectionRefusedError("the executor has ended")
-        return await self._connect_by_tls(address)
+        return await self._dialer.connect(address)
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:
         if wire.has_other_protocol(self.protocols):
-            raise ConnectionRefusedError("that port takes no calls of this version")
+            raise LinkRefusedError("that port takes no calls of this version")
         wire.write_handshake(name, self._keys.tickets(address))
         refusal, _ = await wire.read_handshake()
         if refusal:
             self._keys.note_refusal()
-            raise ConnectionRefusedError(refusal)
+            raise LinkRefusedError(f"{refusal}; {self._keys.explain_refusal()}")
 
     def _open_link(self, wire: Wire, address: str) -> CallLink:
         link = CallLink(wire, self._keys)

@@ -101,7 +101,9 @@ async def test_only_this_executors_own_ticket_opens_a_link(secured, kind):
         "of another executor": keys.tickets(Credentials().address("127.0.0.1", 1)),
         "the key": secrets[0],
     }[kind]
-    links = CallLinks(SimpleNamespace(tickets=lambda _: proof, note_refusal=lambda: None))
+    links = CallLinks(
+        SimpleNamespace(tickets=lambda _: proof, note_refusal=str, explain_refusal=str)
+    )
     with pytest.raises(errors.Misdirected, match="no valid key"):
         await links.link(secured.address, "")
     await links.close()

@@ -42,7 +42,7 @@ class PeerClient(LinkClient[Link]):
         return None
 
     async def _connect(self, address: str) -> Wire:
-        return await unix.connect(address) or await self._connect_by_tls(address)
+        return await unix.connect(address) or await self._dialer.connect(address)
 
     def _open_link(self, wire: Wire, _address: str) -> Link:
         return wire.open_link()

@@ -55,7 +55,7 @@ from shard_coordinator.link.addresses import PeerAddress
 from shard_coordinator.link.channels import Link
 from shard_coordinator.link.health import TICK_S
 from shard_coordinator.link.identity import Credentials, WorkerNumber, claim_port
-from shard_coordinator.link.own_ip import local_ip
+from shard_coordinator.link.own_ip import wait_for_host
 from shard_coordinator.link.repair import LinkRepair
 from shard_coordinator.network import proxies
 from shard_coordinator.network.endpoints import LOCAL, parse_endpoints
@@ -462,7 +462,12 @@ class Worker:
             self.shards.file_check = FileCheck(stored.marks, self.router, self.peers, labels)
 
     async def _listen(self, server: PeerServer) -> str:
-        address, host = self._settings.address, await self._find_host()
+        address = self._settings.address
+        host = await wait_for_host(
+            address.peer_host,
+            self._urls,
+            lambda error: _log.warning("join_failed executor=%s error=%s", self.name, error),
+        )
         port = advertise_port = 0
         if address.peer_port:
             self._port = claim_port(host, address.peer_port + self._number.value)
@@ -476,16 +481,6 @@ class Worker:
                 " `peer_host` and `peer_port`, or SHARDCTL_PEER_HOST and SHARDCTL_PEER_PORT. Each"
                 " further worker or middleware of a machine takes the next higher port"
             ) from error
-
-    async def _find_host(self) -> str:
-        if self._settings.address.peer_host:
-            return self._settings.address.peer_host
-        while True:
-            try:
-                return await local_ip(self._urls)
-            except OSError as error:
-                _log.warning("join_failed executor=%s error=%s", self.name, error)
-            await asyncio.sleep(_RETRY_S)
 
     async def _stay_joined(self, address: str) -> None:
         while not self.is_leaving:

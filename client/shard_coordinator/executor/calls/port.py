@@ -10,6 +10,7 @@ from typing import Final
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.tasks import cancel_tasks
+from shard_coordinator.errors import TimedOut
 from shard_coordinator.executor.calls.owner_link import NO_TICKET, OwnerLink, digests_of
 from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.executor.components import Components
@@ -17,7 +18,7 @@ from shard_coordinator.link.addresses import PeerAddress, WorkerAddress, read_ad
 from shard_coordinator.link.call_frames import CALLS_PROTOCOLS
 from shard_coordinator.link.health import TICK_S, PeerHealth
 from shard_coordinator.link.in_process import Listener
-from shard_coordinator.link.own_ip import local_ip
+from shard_coordinator.link.own_ip import wait_for_host
 from shard_coordinator.link.server import LinkServer
 from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
 
@@ -38,24 +39,31 @@ class CallPort(LinkServer):
         self._resources: Final = contextlib.ExitStack()
         self._expired: set[OwnerLink] = set()  # the idle links without a ticket at the last tick
 
-    async def open(self, *, is_simulated: bool) -> str:
-        """Begin to accept links, and return the address to register."""
+    async def open(self, join_timeout_s: float, *, is_simulated: bool) -> str:
+        """Wait for the network, begin to accept links, and return the address to register."""
         if is_simulated:  # its routers are in this process
             address = str(WorkerAddress("localhost", 0, os.urandom(32)))
         else:
-            address = await self._open_socket()
+            address = await self._open_socket(join_timeout_s)
         self._resources.callback(shared_context().run(Listener, address, self._connected).close)
         return address
 
-    async def _open_socket(self) -> str:
+    async def _open_socket(self, timeout_s: float) -> str:
         try:
             from shard_coordinator.link.identity import Credentials, claim_port  # noqa: PLC0415
         except ImportError as error:
             raise ImportError(f"{error}. Executor.serve {install_advice('calls')}") from error
         self._credentials = Credentials()
         name, given = self._components.profile.name, read_address(PeerAddress(), os.environ)
-        endpoints = self._components.connection.endpoints
-        host = given.peer_host or await local_ip(endpoints)
+        try:
+            host = await wait_for_host(
+                given.peer_host,
+                self._components.connection.endpoints,
+                lambda error: _log.warning("join_failed executor=%s error=%s", name, error),
+                timeout_s,
+            )
+        except OSError as error:
+            raise TimedOut(f"{name!r} has not joined within {timeout_s:g} s: {error}") from error
         port = advertise_port = 0
         if given.peer_port:
             claimed = claim_port(host, given.peer_port)
