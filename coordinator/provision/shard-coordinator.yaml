@@ -148,7 +148,7 @@ spec:
             matchLabels: { app.kubernetes.io/name: shard-coordinator }
       containers:
         - name: node
-          image: shard-coordinator:0.21.0
+          image: shard-coordinator:0.22.0
           args: ["--config", "/etc/shard-coordinator/settings/node.toml"]
           env:
             - name: POD_NAME

@@ -14,12 +14,8 @@ import uvicorn
 from fastapi import Request, Response
 
 from shard_coordinator import asgi
+from shard_coordinator.link import unix
 from tests.asgi.service import build_app
-
-try:
-    from shard_coordinator.link import unix
-except ImportError:  # a kit up to 0.20.0
-    from shard_coordinator.asgi.link import unix
 
 
 def state(shard):

@@ -12,13 +12,9 @@ from unittest import mock
 from starlette.middleware.body_limit import RequestBodyLimitMiddleware
 
 from shard_coordinator.asgi import ShardMiddleware, Sticky
+from shard_coordinator.link.channels import Channel, Link
 from shard_coordinator.stored import Stored
 from shard_coordinator.testing import private_node
-
-try:
-    from shard_coordinator.link.channels import Channel, Link
-except ImportError:  # a kit up to 0.20.0
-    from shard_coordinator.asgi.link.channels import Channel, Link
 
 PREFIX = "shard_coordinator."
 VARYING = {f"{PREFIX}waited_s", f"{PREFIX}session"}  # only their types are recorded

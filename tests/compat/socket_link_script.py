@@ -12,21 +12,12 @@ import msgspec
 from shard_coordinator.asgi.admission.client_watch import ClientWatch
 from shard_coordinator.asgi.base.record import RECORD, RequestRecord
 from shard_coordinator.asgi.forwarding import ForwardedRequest, forward, portable_scope
-
-try:
-    from shard_coordinator.link import unix
-    from shard_coordinator.link.addresses import WorkerAddress
-    from shard_coordinator.link.channels import WINDOW_BYTES, Kind
-    from shard_coordinator.link.control import Control
-    from shard_coordinator.link.identity import Credentials, Purpose
-    from shard_coordinator.link.wire import PROTOCOL, Wire
-except ImportError:  # a kit up to 0.20.0
-    from shard_coordinator.asgi.link import unix
-    from shard_coordinator.asgi.link.addresses import WorkerAddress
-    from shard_coordinator.asgi.link.channels import WINDOW_BYTES, Kind
-    from shard_coordinator.asgi.link.control import Control
-    from shard_coordinator.asgi.link.identity import Credentials, Purpose
-    from shard_coordinator.asgi.link.wire import PROTOCOL, Wire
+from shard_coordinator.link import unix
+from shard_coordinator.link.addresses import WorkerAddress
+from shard_coordinator.link.channels import WINDOW_BYTES, Kind
+from shard_coordinator.link.control import Control
+from shard_coordinator.link.identity import Credentials, Purpose
+from shard_coordinator.link.wire import PROTOCOL, Wire
 
 SHARD_KEY = "zürich"
 SCOPE = {

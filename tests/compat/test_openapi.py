@@ -15,13 +15,6 @@ from tests.compat.compare import breaking_changes
 from tests.compat.describe import without_prose
 from tests.compat.release import VERSIONS, read_fixture
 
-REMOVED_FIELDS = {
-    *("accepts_starting", "accepts_waiting", "accepts_traffic", "accepts_failing", "accepts_store"),
-    *("accepts_notice", "accepts_extensions", "accepts_jobs", "accepts_health"),
-    "repeat_failed_stops",
-}
-"""The manual of 0.20.0 tells no executor to read them."""
-
 
 @pytest.fixture(scope="module", params=VERSIONS[-1:])
 def recorded(request):
@@ -48,13 +41,13 @@ def with_schemas_in_place(openapi):
             if "enum" in value.get("propertyNames", {}):  # only a part of that schema is allowed
                 allowed = value.pop("propertyNames")["enum"]
                 value["properties"] = {name: value["properties"][name] for name in allowed}
-        return {key: resolve(item) for key, item in value.items() if not is_dropped(key, item)}
+        return {key: resolve(item) for key, item in value.items() if not is_title(key, item)}
 
     return resolve(openapi)
 
 
-def is_dropped(key, item):
-    return key in REMOVED_FIELDS or (key == "title" and isinstance(item, str))
+def is_title(key, item):
+    return key == "title" and isinstance(item, str)
 
 
 def prepare_for_comparison(value):

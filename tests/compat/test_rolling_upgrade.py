@@ -27,7 +27,7 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
-NEWEST_FORMAT = 9
+NEWEST_FORMAT = 10
 """The highest format that the last release can read."""
 
 

@@ -25,6 +25,7 @@ RELEASE_COMMITS: Final = {
     "0.18.0": "174fd58586751f5fcf6aed35449db3506fa227f4",
     "0.19.0": "5bdf9c0451736e39d833bfff4298757dac1a1d58",
     "0.20.0": "7616671d914895f6d0b004b42c8445b5f38f8e38",
+    "0.21.0": "63adf5a806f63623b00d5edbcadf63533fe7a5fe",
 }
 LAST_RELEASE: Final = [*RELEASE_COMMITS][-1]
 """The only release that must work beside the current code. The data of all must open."""

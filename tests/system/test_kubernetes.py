@@ -69,7 +69,7 @@ async def test_the_generated_manifests_run_a_cluster_that_recovers_from_two_lost
     # The guide's image is used, and no CA key or operator token is uploaded.
     installed = await kube.get_objects("configmaps,secrets,statefulsets")
     (container,) = pod_spec(installed)["containers"]
-    assert container["image"] == "registry.example/shard-coordinator:0.21.0"
+    assert container["image"] == "registry.example/shard-coordinator:0.22.0"
     uploaded = {file for item in installed.values() for file in item.get("data", ())}
     assert not uploaded & {"ca.key", "api-ca.key", "operator.token"}
 

@@ -29,6 +29,7 @@ _FEATURES: Final = HeartbeatResponse(
     accepts_memory=True,
     accepts_unused=True,
     accepts_requests=True,
+    accepts_diagnostics=True,
 )
 """The heartbeat fields that this release accepts. Each response replaces the other values."""
 

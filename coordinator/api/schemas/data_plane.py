@@ -56,6 +56,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     wakes_are_full: bool | UnsetType = UNSET
     """True if no more keys can sleep. Do not report an idle shard that needs a wake."""
     accepts_requests: bool = False  #: A heartbeat may include `requests`.
+    accepts_diagnostics: bool = False
+    """A heartbeat may include the fields that report problems with wakes, calls, requests and
+    messages."""
     needs_room: bool | UnsetType = UNSET
     """True if another shard waits for a place that this executor could free."""
     has_job_runs: bool | UnsetType = UNSET

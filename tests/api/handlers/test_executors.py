@@ -59,6 +59,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "accepts_clean_stops": True,
         "accepts_ends": True,
         "accepts_requests": True,
+        "accepts_diagnostics": True,
         "report_interval_s": 0.0,
         "release_timeout_s": 30.0,
     }

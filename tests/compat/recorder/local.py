@@ -78,7 +78,7 @@ async def record_local():
                 await operator.cordon_host(NAMESPACE, "old", reason="retired", expires_in_s=86400)
             cluster = await operator.cluster()
             crashed = _read_files(folder)
-        assert cluster.format == 9
+        assert cluster.format == 10
         await until(lambda: not (folder / local_folder.PID).exists(), 90)  # the unused node ends
         stopped = _read_files(folder)
     return {

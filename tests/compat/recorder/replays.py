@@ -28,6 +28,7 @@ from coordinator.core.model.types import (
     Placement,
     TargetKind,
 )
+from coordinator.core.model.wakes import Wake
 from coordinator.store.codec import compress_entry
 from coordinator.store.store import StateMachine
 from tests.core.any_commands import CLUSTER_KINDS as CLUSTER_COMMAND_TYPES
@@ -87,6 +88,8 @@ def _scripted_history(state):
     yield from _format_7_history(state)
     yield from _format_8_history()
     yield from _format_9_history(state)
+    yield from _format_10_history(state)
+    yield from _action_details_history()
 
 
 def _loss_of_many_shards():
@@ -298,6 +301,81 @@ def _format_9_history(state):
     yield commands.CloseIncarnation(
         cause=CloseCause.EXPIRED, placements=(Placement("z", "b"),), has_exited=True, **owner
     )
+
+
+def _format_10_history(state):
+    """Cover each way in which an end sets, keeps or cancels a wake, and the keys for calls."""
+    common = {"namespace": "wakes", "at_ms": AT_MS}
+    yield commands.CreateNamespace(
+        kind=NamespaceKind.OPEN, shard_count=0, policy=DEFAULT_POLICY, **common
+    )
+    namespace = state.namespaces["wakes"]
+    yield commands.CloseWindow(created_revision=namespace.info.created_revision, **common)
+    for key, after_ms in {"first": 0, "too early": 1, "second": 600_000}.items():
+        yield commands.RenewCallKey(namespace="wakes", key=key, at_ms=AT_MS + after_ms)
+    owner = {"executor": "a", "incarnation": "first", **common}
+    profile = replace(join_command("a").profile, call_address="a:7000")
+    yield commands.JoinExecutor(profile=profile, **owner)
+
+    def declare(keys, **options):
+        placements = tuple(Placement(key, "a") for key in keys)
+        return commands.DeclareShards(
+            keys=keys, are_temporary=True, placements=placements, **options, **common
+        )
+
+    def claims(*keys):
+        return tuple(Claim(key, namespace.shards[key].epoch) for key in keys)
+
+    def end(answers, **options):
+        """`answers` has the options of each key's confirmation, or None if there is none."""
+        ended = claims(*answers)
+        yield commands.EndShards(claims=ended, is_idle=False, **options, **owner)
+        ends = tuple(
+            commands.ConfirmedEnd(claim.key, claim.epoch, **answer)
+            for claim in ended
+            if (answer := answers[claim.key]) is not None
+        )
+        yield commands.Acknowledge(
+            released=ended, clean_stops=ended, ends=ends, prepared=(), failed=(), **owner
+        )
+
+    later = {"wake_ms": AT_MS + 60_000, "used_ms": AT_MS - 1}
+    woken = ("kept", "dropped", "served", "finished", "old owner")
+    answers = dict.fromkeys(("asleep", "deleted", "parked", *woken), later)
+    answers |= {"served": {"wake_ms": AT_MS}, "no wake": {}, "unconfirmed": None}
+    yield declare((*answers, "never started"))
+    yield from end(answers, needs_confirmation=True)
+    yield declare((*woken, "no wake"), only_asleep=True)
+    keeps = {"keeps_wake": True}
+    yield from end({"kept": keeps, "dropped": {}, "served": keeps}, needs_confirmation=True)
+    yield from end({"finished": None}, cancels_wakes=True)
+    yield from end({"old owner": None})
+    yield commands.RetireShard(key="deleted", by="ann", **common)
+    yield commands.ParkShard(key="parked", note="poison", by="ann", **common)
+    failed = {"failed": claims("never started"), "never_started": ("never started",)}
+    yield commands.Acknowledge(released=(), prepared=(), **failed, **owner)
+    saved = (("asleep", Wake(AT_MS + 1)), ("kept", Wake(AT_MS + 90_000)), ("new", Wake(AT_MS, 1)))
+    yield commands.ImportShards(shards=(), wait_until_ms=0, by="ann", wakes=saved, **common)
+    yield commands.RestoreRecords(
+        shards=(),
+        drains=(),
+        cordons=(),
+        by="ann",
+        wakes=(("restored", Wake(AT_MS)),),
+        jobs=(("restored", JobRecord("sync", AT_MS)),),
+        **common,
+    )
+    yield commands.ForgetCleanStops(namespace="wakes")
+
+
+def _action_details_history():
+    """Repeat a park, a cordon and a drain with another reason, author and expiry."""
+    for by, until_ms in {"ann": AT_MS + 1000, "bob": AT_MS + 2000}.items():
+        common = {"namespace": "wakes", "at_ms": AT_MS, "by": by, "until_ms": until_ms}
+        yield commands.ParkShard(key="parked", note=f"{by}'s", **common)
+        action = {"kind": TargetKind.HOST, "reason": f"{by}'s", "replaces_expiry": True, **common}
+        yield commands.StartCordon(target="cordoned", **action)
+        yield commands.StartDrain(id=by, target="drained", **action)
 
 
 def _record(machine, entries):

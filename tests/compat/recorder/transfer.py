@@ -22,6 +22,7 @@ SHARDS = (
     ShardRecord("=1+1", pin="a", pin_reason='a "cache", warm', pin_until_ms=YEAR_2100_MS),
     ShardRecord("007", parked="poison; see\tthe log"),
     ShardRecord("pinned elsewhere", pin="b"),
+    ShardRecord("asleep", asleep_until_ms=YEAR_2100_MS),
 )
 POLICY = {"idle_shard_ttl_s": 86400, "lease_ttl_s": 30, "mass_failure_hold_s": 90}
 

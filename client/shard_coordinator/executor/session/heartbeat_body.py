@@ -40,7 +40,7 @@ class HeartbeatBody:
         self.health_check: HealthCheck | None = None
         self.container: ContainerMemory | None = None
         self.wants_probe: Callable[[], bool] = bool  # asks the readiness check
-        self.sends_requests = False  # an older leader would reject them
+        self.sends_diagnostics = False  # an older leader would reject them
         self._profile: Final = profile
         self._runner: Final = runner
         self._monitor: Final = monitor
@@ -97,7 +97,7 @@ class HeartbeatBody:
             jobs=heartbeat.jobs if runner.jobs is None else runner.jobs.report(),
             # An empty report says that tasks work here. Plain callbacks cannot tell that.
             failing=failing if runner.failures.is_in_use else UNSET,
-            requests=requests if requests and self.sends_requests else UNSET,
+            requests=requests or UNSET,
             busy=waits.busy(runner.lookups.in_use(), now),
             waiting=waits.waiting(now),
             interrupted=waits.interrupted,

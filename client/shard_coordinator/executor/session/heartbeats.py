@@ -289,7 +289,7 @@ class HeartbeatSender:
         if not self.has_response:
             self.follows_crash = renewal.follows_crash
         self.response = renewal
-        self.body.sends_requests = renewal.accepts_requests
+        self.body.sends_diagnostics = renewal.accepts_diagnostics
         self._lease_ttl_s = renewal.lease_ttl_s
         self.interval_s = max(0.01, renewal.heartbeat_interval_s)
         has_changed = renewal.status != self.status and not self._wants_no_shards
