@@ -28,7 +28,7 @@ from coordinator.core.commands import (
     RecoverCluster,
     Refused,
 )
-from coordinator.core.model.formats import ACTION_DETAILS_FORMAT
+from coordinator.core.model.formats import ACTION_DETAILS_FORMAT, KEPT_WAKES_FORMAT
 from coordinator.core.model.policy import SHARDS_MAX
 from coordinator.core.model.types import (
     EPOCH_MAX,
@@ -230,6 +230,7 @@ class ClusterState:
             return None, Refused(Reason.NAMESPACE_NOT_FOUND, f"no namespace {command.namespace!r}")
         txn = Transaction(namespace, self.next_epoch, at_ms=getattr(command, "at_ms", 0))
         txn.records_details = self.format >= ACTION_DETAILS_FORMAT
+        txn.keeps_wakes = self.format >= KEPT_WAKES_FORMAT
         outcome = decide(txn, command)
         if txn.next_epoch > max(self.next_epoch, EPOCH_MAX + 1):
             return None, Refused(Reason.QUOTA_EXCEEDED, "the epoch counter is used up")

@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any, cast, get_args, get_type_hints
 
 from coordinator.core.model.formats import FIRST_FORMAT, format_of, format_of_member
+from coordinator.core.model.wakes import Wake
 
 
 def newest_format(hint: Any) -> int:
@@ -42,6 +43,8 @@ def without_added_defaults(value: Any) -> Any:
     """The value to encode: without the added fields that have their defaults."""
     if isinstance(value, tuple | list):
         return [without_added_defaults(item) for item in value]
+    if isinstance(value, Wake):
+        return value.row()
     affected = _affected(value.__class__)
     if not affected:
         return value

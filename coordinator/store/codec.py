@@ -443,7 +443,7 @@ def _parts(image: ClusterImage) -> Iterator[tuple[str, Any]]:
         yield from _lazy_parts("park_ends", iter(namespace.park_ends.items()))
         yield from _lazy_parts("park_authors", iter(namespace.park_authors.items()))
         yield from _lazy_parts("never_started", iter(namespace.never_started.items()))
-        yield from _lazy_parts("wakes", iter(namespace.wakes))
+        yield from _lazy_parts("wakes", ((key, wake.row()) for key, wake in namespace.wakes))
         if namespace.doubted_revision:
             yield "doubted", namespace.doubted_revision
 

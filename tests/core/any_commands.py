@@ -101,6 +101,7 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "is_idle": (False, True),
     "needs_confirmation": (False, True, True),
     "cancels_wakes": (False, False, True),
+    "is_own_timeout": (False, True),
     "only_asleep": (False, False, True),
     "is_crash": (False, True, True),
     "is_batched": (False, False, True),

@@ -6,6 +6,7 @@ from coordinator.core.model.events import StopFailure
 from coordinator.core.model.formats import (
     CLEAN_STOPS_FORMAT,
     DESCRIPTIONS_FORMAT,
+    KEPT_WAKES_FORMAT,
     WAKES_FORMAT,
     since_format,
 )
@@ -93,7 +94,9 @@ class ConfirmedEnd:
     """When the key must run again."""
     used_ms: int = 0
     keeps_wake: bool = False
-    """The owner knows nothing of wakes, so an earlier owner's stays if it is not due yet."""
+    """The owner has no answer, so an earlier owner's wake stays or is repeated."""
+    misses_state: bool = field(default=False, metadata=since_format(KEPT_WAKES_FORMAT))
+    """With `keeps_wake`: the key has run before, but its state was not found. It gets a wake."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -3,7 +3,12 @@
 from dataclasses import dataclass, field
 
 from coordinator.core.model.actions import PARK_OPTIONS_FORMAT
-from coordinator.core.model.formats import PLACED_FORMAT, WAKES_FORMAT, since_format
+from coordinator.core.model.formats import (
+    KEPT_WAKES_FORMAT,
+    PLACED_FORMAT,
+    WAKES_FORMAT,
+    since_format,
+)
 from coordinator.core.model.types import Claim, Placement
 
 
@@ -35,14 +40,16 @@ class EndShards:
     """Whether the shards are unused. Otherwise the owner has finished them."""
     at_ms: int
     needs_confirmation: bool = field(default=False, metadata=since_format(WAKES_FORMAT))
-    """The shards run again unless the owner confirms their ends. See `rules.wakes`."""
+    """The shards run again unless the owner confirms their ends. See `wake_transitions`."""
     cancels_wakes: bool = field(default=False, metadata=since_format(WAKES_FORMAT))
-    """The shards' work is done. `is_idle` is also false under an executor's own timeout."""
+    """The shards' work is done."""
+    is_own_timeout: bool = field(default=False, metadata=since_format(KEPT_WAKES_FORMAT))
+    """The shards are unused, but `is_idle` is false, because the policy has no timeout."""
 
     @property
     def cause(self) -> str:
         """The cause in events and metrics."""
-        return "idle" if self.is_idle else "finished"
+        return "idle" if self.is_idle or self.is_own_timeout else "finished"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -33,6 +33,8 @@ ACTION_DETAILS_FORMAT: Final = 10
 """Records who parked a shard, the expiry in an action's event, and a repeated action's reason."""
 CALLS_FORMAT: Final = 10
 """Stores where executors accept calls, and the keys with which routers call them."""
+KEPT_WAKES_FORMAT: Final = 11
+"""Keeps a due wake that no owner has answered, and calls an executor's own timeout idle."""
 
 
 def since_format(number: int) -> dict[str, int]:

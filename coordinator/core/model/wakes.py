@@ -15,8 +15,7 @@ The number is part of the log format."""
 class Wake(Struct, frozen=True, gc=False, array_like=True):
     """When a key must run again. Times are Unix milliseconds. The field order is stored.
 
-    The key is *asleep* while it has this record and no shard. The record stays when the shard is
-    created again, until that shard's own end replaces it.
+    `wake_transitions.py` has its states, and all that changes it.
     """
 
     at_ms: int | None
@@ -29,6 +28,13 @@ class Wake(Struct, frozen=True, gc=False, array_like=True):
     """While the key is asleep after a clean stop, the revision in which it fell asleep."""
     jobs: JobRecords = ()
     """While the key is asleep, the records of its jobs."""
+    repeats: int = 0
+    """How often in a row it was due and got no answer. `KEPT_WAKES_FORMAT` added this."""
+
+    def row(self) -> tuple[Any, ...]:
+        """Return the values to store. Like any added field, `repeats` is omitted at its default."""
+        values = structs.astuple(self)
+        return values if self.repeats else values[:-1]
 
     def replace(self, **changes: Any) -> Wake:
         """Return a copy with these fields replaced."""

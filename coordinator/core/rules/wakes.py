@@ -1,50 +1,62 @@
-"""Rules that decide whether a shard's end is final, and when its key must run again.
-
-An owner that reports an idle shard may miss the response, and go on accepting work. The report
-alone therefore says nothing about the work that is left. It only marks the end as unconfirmed. The
-owner confirms it after the stop, with the key's wake if it has one. Without that confirmation,
-`Transaction.free` keeps the shard, and it runs again.
-"""
+"""Turns the commands that concern wakes into the events of `wake_transitions.py`."""
 
 from collections.abc import Iterable
 
 from coordinator.core.commands import ConfirmedEnd, EndShards, Reason, Refused
 from coordinator.core.model.types import NamespaceKind
+from coordinator.core.model.wake_transitions import NO_WAKE, WakeEvent, WakeState, after, state_of
 from coordinator.core.model.wakes import ASLEEP_MAX, Wake
 from coordinator.core.state.transaction import Transaction
 
 
+def _after(txn: Transaction, key: str, event: WakeEvent, given: Wake = NO_WAKE) -> Wake | None:
+    has_shard = txn.shard(key) is not None
+    return after(event, txn.wake(key), has_shard=has_shard, given=given, now_ms=txn.at_ms)
+
+
+def _follow(txn: Transaction, key: str, event: WakeEvent, given: Wake = NO_WAKE) -> None:
+    if (wake := _after(txn, key, event, given)) is not txn.wake(key):
+        txn.wakes[key] = wake
+
+
+def _is_ending(txn: Transaction, key: str) -> bool:
+    return state_of(txn.wake(key), has_shard=txn.shard(key) is not None) is WakeState.ENDING
+
+
 def begin_end(txn: Transaction, key: str, command: EndShards) -> None:
-    """Follow an owner's request to end a shard. This run has served a wake that was due."""
-    old = txn.wake(key)
-    later_ms = old.at_ms if old and (old.at_ms or 0) > command.at_ms else None
-    if command.needs_confirmation:
-        txn.wakes[key] = Wake(later_ms, is_final=False)
-    elif old is not None:
-        txn.wakes[key] = None if later_ms is None else Wake(later_ms)
+    """Follow an owner's request to end a shard."""
+    if not txn.keeps_wakes:
+        _follow(txn, key, WakeEvent.USED_UP)
+    event = WakeEvent.END_REPORTED if command.needs_confirmation else WakeEvent.UNANSWERED
+    _follow(txn, key, event)
 
 
 def confirm_ends(txn: Transaction, executor: str, ends: Iterable[ConfirmedEnd]) -> None:
     """Make a live incarnation's ends final, as far as there is room for their wakes."""
     room = ASLEEP_MAX - txn.base.wakes.asleep_count
     for end in ends:
-        shard, pending = txn.shard(end.key), txn.wake(end.key)
-        if shard is None or (shard.executor, shard.epoch) != (executor, end.epoch):
+        shard = txn.shard(end.key)
+        is_owner = shard is not None and (shard.executor, shard.epoch) == (executor, end.epoch)
+        if not (is_owner and _is_ending(txn, end.key)):
             continue
-        if pending is None or pending.is_final:
-            continue
-        at_ms = pending.at_ms if end.keeps_wake else end.wake_ms
-        if at_ms is None:
-            txn.wakes[end.key] = None
-        elif room > 0:
-            txn.wakes[end.key] = Wake(at_ms, end.used_ms)
-            room -= 1
+        wake = _confirmed(txn, end)
+        if wake is None or room > 0:
+            txn.wakes[end.key] = wake
+            room -= wake is not None
+
+
+def _confirmed(txn: Transaction, end: ConfirmedEnd) -> Wake | None:
+    if end.keeps_wake and txn.keeps_wakes:
+        event = WakeEvent.STATE_MISSING if end.misses_state else WakeEvent.UNANSWERED
+        return _after(txn, end.key, event)
+    # In older entries, the time that `USED_UP` has left stands in for a missing answer.
+    at_ms = (txn.wake(end.key) or NO_WAKE).at_ms if end.keeps_wake else end.wake_ms
+    return _after(txn, end.key, WakeEvent.ANSWERED, Wake(at_ms, end.used_ms))
 
 
 def cancel(txn: Transaction, key: str) -> None:
     """Drop the key's wake. Its shard's end then needs no confirmation."""
-    if txn.wake(key) is not None:
-        txn.wakes[key] = None
+    _follow(txn, key, WakeEvent.CANCELLED)
 
 
 def check_room(txn: Transaction) -> Refused | None:
@@ -57,17 +69,9 @@ def check_room(txn: Transaction) -> Refused | None:
 
 
 def restore(txn: Transaction, saved: Iterable[tuple[str, Wake]]) -> None:
-    """Add the wakes of a backup or an import.
-
-    A namespace in service may know a later answer than the backup. The earlier time wins there,
-    because a key that wakes too early is only asked again. A standby's own wakes come from earlier
-    backups and from drills, so they are replaced.
-    """
+    """Add the wakes of a backup or an import. In older entries, a key that is ending takes none."""
     for key, wake in saved if txn.base.info.kind is NamespaceKind.OPEN else ():
-        own = txn.wake(key)
-        if own is None:
-            txn.wakes[key] = wake
-        elif txn.base.info.standby_epoch:
-            txn.wakes[key] = wake.replace(jobs=own.jobs)
-        elif own.is_final and (own.at_ms, own.used_ms) != (wake.at_ms, wake.used_ms):
-            txn.wakes[key] = Wake(min(own.at_ms or 0, wake.at_ms or 0), jobs=own.jobs)
+        if txn.base.info.standby_epoch:
+            _follow(txn, key, WakeEvent.REPLACED, wake)
+        elif txn.keeps_wakes or not _is_ending(txn, key):
+            _follow(txn, key, WakeEvent.RESTORED, wake)

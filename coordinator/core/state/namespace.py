@@ -726,7 +726,7 @@ class NamespaceState:
 
     def load_wakes(self, wakes: Iterable[tuple[str, Wake]]) -> None:
         """Add wakes, after the shards. Use only before the namespace has readers."""
-        self.wakes.commit(dict(wakes), (), self.shards)
+        self.wakes.load(wakes, self.shards)
 
     def load_memory(self, sizes: Iterable[tuple[str, int]]) -> None:
         """Set the memory of shards that are already loaded."""

@@ -35,6 +35,8 @@ class Transaction(ChangeSet):
     """The id of the event being undone, or 0."""
     records_details: bool = False
     """Whether `ACTION_DETAILS_FORMAT` is in force. Older entries replay without its effects."""
+    keeps_wakes: bool = False
+    """The same for `KEPT_WAKES_FORMAT`."""
     loads: SavedLoads | None = None
     """A checkpoint update. It is committed alone and takes no revision, since clients never see
     it."""

@@ -11,6 +11,7 @@ from weakref import WeakSet
 
 from coordinator.core.model.jobs import JobRecords
 from coordinator.core.model.shard import Fate, Shard
+from coordinator.core.model.wake_transitions import WakeEvent, after
 from coordinator.core.model.wakes import Wake
 from coordinator.core.state.changes import ChangeSet
 from coordinator.core.state.table import PARTS, Table, part_of
@@ -97,40 +98,46 @@ class Wakes:
         clean_stops: Mapping[str, int],
     ) -> None:
         """Commit the wakes of a change set, before its shards are written."""
-        changed, flipped = dict(changes.wakes), list[str]()
+        wakes = dict(changes.wakes)
         for key, new in changes.shards.items():
-            old, wake = shards.get(key), changed.get(key, self.by_key.get(key))
-            if (old is None) != (new is None):
-                flipped.append(key)
-            if wake is None:
+            if (wake := wakes.get(key, self.by_key.get(key))) is None:
                 continue
+            old = shards.get(key)
             if new is None:
-                stopped = changes.clean_stops.get(key, clean_stops.get(key))
-                clean_revision = revision if old is not None and stopped == old.epoch else 0
-                changed[key] = wake.replace(clean_revision=clean_revision, jobs=jobs.get(key, ()))
+                stopped_epoch = changes.clean_stops.get(key, clean_stops.get(key))
+                is_clean = old is not None and stopped_epoch == old.epoch
+                left = Wake(
+                    None, clean_revision=revision if is_clean else 0, jobs=jobs.get(key, ())
+                )
+                wakes[key] = after(WakeEvent.SHARD_DELETED, wake, has_shard=True, given=left)
             elif old is None:
                 if wake.jobs:
                     jobs.setdefault(key, wake.jobs)
                 if wake.clean_revision > self.doubted_revision:
                     changes.clean_stops.setdefault(key, 0)  # it precedes any first assignment
-                changed[key] = Wake(wake.at_ms, wake.used_ms)
-            elif not wake.is_final and new.fate is not Fate.RETIRED:  # the end did not happen
-                changed[key] = None if wake.at_ms is None else Wake(wake.at_ms)
-        self.commit(changed, flipped, shards)
+                wakes[key] = after(WakeEvent.SHARD_CREATED, wake, has_shard=False)
+            elif not wake.is_final and new.fate is not Fate.RETIRED:
+                wakes[key] = after(WakeEvent.END_UNDONE, wake, has_shard=True)
+        for key, wake in wakes.items():
+            self._remove(key, is_asleep=key not in shards)
+            if wake is not None:
+                self._add(key, wake, is_asleep=changes.shards.get(key, shards.get(key)) is None)
 
-    def commit(
-        self, changed: Mapping[str, Wake | None], flipped: Iterable[str], shards: Container[str]
-    ) -> None:
-        """Write wakes. The keys in `flipped` are about to enter or leave `shards`."""
-        views, flips = tuple(self._views), set(flipped)
-        for key, new in changed.items():
-            old, has_shard = self.by_key.pop(key, None), key in shards
-            for view in views:
-                view.before_change(key, old)
-            if old is not None and not has_shard:
-                self.asleep.remove(old.at_ms or 0, key)
-            if new is not None:
-                self.by_key[key] = new
-                self._clean_revision = max(self._clean_revision, new.clean_revision)
-                if has_shard == (key in flips):
-                    self.asleep.add(new.at_ms or 0, key)
+    def load(self, wakes: Iterable[tuple[str, Wake]], shards: Container[str]) -> None:
+        """Add stored wakes, once the keys' shards are loaded."""
+        for key, wake in wakes:
+            self._remove(key, is_asleep=key not in shards)  # a malformed snapshot may repeat it
+            self._add(key, wake, is_asleep=key not in shards)
+
+    def _remove(self, key: str, *, is_asleep: bool) -> None:
+        old = self.by_key.pop(key, None)
+        for view in self._views or ():  # iterating over a weak set is slow, even if it is empty
+            view.before_change(key, old)
+        if old is not None and is_asleep:
+            self.asleep.remove(old.at_ms or 0, key)
+
+    def _add(self, key: str, wake: Wake, *, is_asleep: bool) -> None:
+        self.by_key[key] = wake
+        self._clean_revision = max(self._clean_revision, wake.clean_revision)
+        if is_asleep:
+            self.asleep.add(wake.at_ms or 0, key)

@@ -45,7 +45,7 @@ LEFT_OUT = {
     "describes executors, which join and report again": {
         "NamespaceImage": "executors closed reservations memory clean_stops never_started"
         " doubted_revision",
-        "Wake": "is_final clean_revision",
+        "Wake": "is_final clean_revision repeats",
         "Namespace": "newest_version mass_failure backoff_marks unsaved",
         "Shard": "state epoch cause previous since_ms claimed_epoch",
         "Marks": "target is_warm overdue next_cause strikes",
