@@ -10,13 +10,13 @@
     │   │   └── ShardParked
     │   ├── PreconditionFailed
     │   └── RateLimited
-    ├── Unavailable             a later retry may succeed
+    ├── Unavailable             the cause may pass
     │   ├── NoLeader
     │   ├── Recovering
     │   ├── Unassigned
     │   ├── Unreachable
     │   ├── TimedOut
-    │   ├── OutcomeUnknown
+    │   ├── OutcomeUnknown      the request may have taken effect
     │   ├── Overloaded
     │   └── BadAnswer
     ├── BadFile
@@ -124,7 +124,10 @@ class RateLimited(Refused):
 
 
 class Unavailable(ShardCoordinatorError):
-    """The request could not be completed. A later retry may succeed."""
+    """The request could not be completed, for a cause that may pass.
+
+    This includes `OutcomeUnknown`, after which a retry can repeat a change. Catch that first.
+    """
 
 
 class NoLeader(Unavailable):
@@ -148,7 +151,10 @@ class TimedOut(Unavailable):
 
 
 class OutcomeUnknown(Unavailable):
-    """A change may or may not have been applied. Retry with the same idempotency key."""
+    """A change may have been applied, or may still be.
+
+    Retry only if a repeat is harmless, as with the same idempotency key.
+    """
 
 
 class Overloaded(Unavailable):

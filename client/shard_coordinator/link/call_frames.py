@@ -11,6 +11,7 @@ other is a worker of 0.21.0. A link within one process has no `protocol`, and sp
 """
 
 import enum
+import re
 from typing import Annotated, Final
 
 import msgspec
@@ -22,6 +23,7 @@ VALUE_BYTES_MAX: Final = 16 << 20  # a value delays the other calls of its link
 FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
 FRAME_BYTES: Final = 128  # counted for each frame beside its value
 BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX + (4 << 20)
+_CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 TICKETS_MAX: Final = 4  # of one router; a node or an owner may still be at an earlier key
 
 
@@ -102,3 +104,8 @@ def encode_value(value: object) -> bytes:
 def encode_text(text: str) -> bytes:
     """Encode the text of an answer."""
     return text.encode(errors="replace")
+
+
+def without_controls(text: str) -> str:
+    """Escape what a terminal would obey in an owner's text, which may quote a user's input."""
+    return _CONTROLS.sub(lambda found: f"\\x{ord(found[0]):02x}", text)

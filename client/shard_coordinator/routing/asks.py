@@ -10,7 +10,8 @@ The usual call needs no task and no timer of its own: its owner is known, and it
 import asyncio
 import contextvars
 import math
-from collections.abc import Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Final
@@ -29,14 +30,12 @@ from shard_coordinator.ownership.work import note_step, open_work
 from shard_coordinator.routing.attempts import Attempts, Routes
 from shard_coordinator.routing.call_keys import CallKeys
 from shard_coordinator.routing.call_links import CallLink, CallLinks
+from shard_coordinator.routing.lanes import Lane, has_room, send_more
 from shard_coordinator.routing.methods import Method, decoders_of, read_answer
 from shard_coordinator.routing.table import Owner
 from shard_coordinator.wire.protocol import RoutedExecutor
 
 _EXPIRY_GAP_S: Final = 0.01  # each search for expired calls reads all of them
-# Of one `ask_many`, so that it cannot overload an owner by itself, or hold the event loop for long.
-_OPEN_CALLS_MAX: Final = 2_000
-_OPEN_BYTES_MAX: Final = 64 << 20
 _KEY_BYTES_MAX: Final = 1_024  # more than the nodes allow
 _UNASSIGNED: Final = "the key has no known owner; check that an executor of its namespace runs"
 _NO_PORT: Final = RoutedExecutor()
@@ -78,6 +77,7 @@ class _Call:
     frame: Ask
     owner: Owner = _NO_OWNER  # of the last attempt
     link: CallLink | None = None
+    lane: Lane | None = None
     is_sent: bool = False
     attempts: Attempts | None = None
     rejection: errors.Misdirected | None = None  # the last one, from `owner`
@@ -92,11 +92,21 @@ class _Call:
             self.frame.chain = caller.rank_of_call()
         link.add(self, may_flush=may_flush)
 
+    def count_in(self, lane: Lane) -> None:
+        """Take some of the lane's room until the call has an outcome."""
+        if self.outcome is None:
+            self.lane = lane
+            lane.open_count += 1
+            lane.open_bytes += len(self.frame.value)
+
     def answer(self, answer: Answer | Exception) -> None:
         """Set the outcome of a call that is in no link any more."""
         group, self.link, self.outcome = self.group, None, answer
         group.open_count -= 1
         group.open_bytes -= len(self.frame.value)
+        if (lane := self.lane) is not None:
+            lane.open_count -= 1
+            lane.open_bytes -= len(self.frame.value)
         self.frame.value = b""
         waiter = group.waiter
         if group.open_count <= group.wakes_at and waiter is not None and not waiter.done():
@@ -206,24 +216,45 @@ class Asker:
             raise TypeError(f"expected a request for each key, got {type(requests).__name__}")
         results, calls, left_s = AskResults[K, R](), dict[K, _Call](), timeout_s
         group = self._begin_group(method, timeout_s)
+
+        def begin(key: K, request: Q, lane: Lane | None) -> None:
+            try:
+                calls[key] = call = self._begin(group, key, request, left_s, may_flush=False)
+            except (TypeError, ValueError) as error:  # other keys may have been sent already
+                results.errors[key] = error
+            else:
+                if lane is not None:
+                    call.count_in(lane)
+
         try:
-            for key, request in list(requests.items()):
-                while group.open_count >= _OPEN_CALLS_MAX or group.open_bytes >= _OPEN_BYTES_MAX:
-                    await self._wait(group, group.open_count - 1)
-                    left_s = group.deadline - self._clock()
-                try:
-                    calls[key] = self._begin(group, key, request, left_s, may_flush=False)
-                except (TypeError, ValueError) as error:  # other keys may have been sent already
-                    results.errors[key] = error
+            items, lanes = list(requests.items()), list[Lane]()
+            for index, (key, request) in enumerate(items):
+                if not has_room(group.open_count, group.open_bytes):
+                    lanes = self._lanes(group, items[index:])
+                    break
+                begin(key, request, None)
+            while lanes := send_more(lanes, begin):
+                await self._wait(group, group.open_count - 1)
+                left_s = group.deadline - self._clock()
             await self._wait(group, 0)
         finally:
             self._end_group(group)
-        for key, call in calls.items():
+        for key, _ in items:
             try:
-                results.values[key] = call.result()
+                if (call := calls.get(key)) is not None:
+                    results.values[key] = call.result()
             except Exception as error:  # noqa: BLE001 - it belongs to this key alone
                 results.errors[key] = error
         return results
+
+    def _lanes(self, group: _Group, unsent: Iterable[tuple[Key, object]]) -> list[Lane]:
+        """Divide a full batch by its keys' owners. The keys without one share a lane."""
+        lanes, owner = defaultdict[str, Lane](Lane), self._table.owner
+        for call in group.calls:
+            call.count_in(lanes[(owner(call.key) or _NO_OWNER).executor])
+        for key, request in unsent:
+            lanes[(owner(str(key)) or _NO_OWNER).executor].unsent.append((key, request))
+        return list(lanes.values())
 
     async def _wait(self, group: _Group, open_count: int) -> None:
         if group.open_count > open_count:
@@ -348,6 +379,7 @@ class Asker:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
+            self._links.look_for_pause()
             self._links.health.tick()
             self._repair.tick("", is_member=True, is_cut_off=False)
 

@@ -4,10 +4,12 @@ A call waits in its link's queue until it is written, which is at once unless th
 can have begun only from then on, and until its owner rejects it.
 """
 
+import asyncio
 import logging
 from collections import deque
 from typing import Final, Protocol
 
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.addresses import WorkerAddress
 from shard_coordinator.link.base import BaseLink
@@ -18,6 +20,12 @@ from shard_coordinator.link.wire import Wire
 from shard_coordinator.routing.call_keys import CallKeys
 
 _log: Final = logging.getLogger("shard_coordinator.router")
+
+# An owner closes a link on which nothing has arrived for 25 s. A router pings one with TLS every
+# second, and one within its process every 15 s.
+_PAUSE_S: Final = 5.0
+_PAUSE_WITH_TLS_S: Final = 20.0
+_READ_S: Final = 0.05
 
 
 class Outgoing(Protocol):
@@ -51,6 +59,10 @@ class CallLink(BaseLink):
         self._notes: list[frames.CallerFrame] = []  # the frames that are not calls
         self._opened = 0
         self._has_one_caller = True  # as the last message of answers suggests
+        self._pause_s: Final = _PAUSE_S if wire.tls is None else _PAUSE_WITH_TLS_S
+        self._awake_at = lease_now_s()
+        self._is_held = False  # after a pause, until the owner has answered a ping
+        self._ping: asyncio.TimerHandle | None = None  # until that is sent
         wire.on_room = self.flush
 
     def add(self, call: Outgoing, *, may_flush: bool) -> None:
@@ -86,8 +98,27 @@ class CallLink(BaseLink):
         self._notes.append(frame)
         self.flush_soon()
 
+    def look_for_pause(self) -> None:
+        """Hold the queue if the event loop has stood still. Call this at every tick too.
+
+        The owner may then have closed the quiet link. A call that is written before the router has
+        read that would count as sent, and could not be repeated. The ping waits until older
+        messages have been read, so that none of them is taken for its answer.
+        """
+        awake_at, self._awake_at = self._awake_at, lease_now_s()
+        if self._awake_at - awake_at >= self._pause_s and self._ping is None:
+            self._is_held = True
+            self._ping = self.loop.call_later(_READ_S, self._send_ping, context=self._context)
+
+    def _send_ping(self) -> None:
+        self._ping = None
+        self._wire.ping()
+
     def flush(self) -> None:
         """Write the queued frames, as far as the socket takes them."""
+        self.look_for_pause()
+        if self._is_held:
+            return
         queue, wire, calls = self._queue, self._wire, self.channels
         while (queue or self._notes) and not (wire.is_full or wire.transport.is_closing()):
             batch, self._notes, size = self._notes, [], 0
@@ -106,6 +137,9 @@ class CallLink(BaseLink):
             _log.warning("call_link_unreadable error=%s", error)
             return False
         self._has_one_caller = len(answers) <= 1
+        if self._is_held and self._ping is None:
+            self._is_held = False
+            self.flush_soon()
         for answer in answers:
             outcome = answer.outcome
             if outcome and outcome == Outcome.GOODBYE:  # most are 0, and a member is slow to read
@@ -117,7 +151,7 @@ class CallLink(BaseLink):
             if outcome in _REJECTIONS:
                 if outcome == Outcome.NO_TICKET:
                     self._keys.note_refusal()
-                call.retry(answer.value.decode(errors="replace"))
+                call.retry(frames.without_controls(answer.value.decode(errors="replace")))
             else:
                 call.answer(answer)
         return True
@@ -151,6 +185,11 @@ class CallLinks(LinkClient[CallLink]):
     def _renew_tickets(self) -> None:
         for address, link in self._open.items():
             link.renew_tickets(self._keys.tickets(address))
+
+    def look_for_pause(self) -> None:
+        """See `CallLink.look_for_pause`."""
+        for link in self._open.values():
+            link.look_for_pause()
 
     async def _connect(self, address: str) -> Wire:
         """Use no Unix socket, on which only a web worker can check who has answered."""

@@ -9,7 +9,7 @@ import msgspec
 from msgspec import inspect
 
 from shard_coordinator import errors
-from shard_coordinator.link.call_frames import UNREADABLE, Answer, Outcome
+from shard_coordinator.link.call_frames import UNREADABLE, Answer, Outcome, without_controls
 from shard_coordinator.link.portable import rebuild_error
 
 _NAME_CHARS_MAX: Final = 64
@@ -134,7 +134,7 @@ def read_answer[R](method: Method[Any, R], key: str, answer: Answer) -> R:
         response: R = method._decoders[1].decode(answer.value)  # noqa: SLF001 - as above
     except Exception as error:  # a `__post_init__` can raise anything
         detail = f"{method.name!r} has run for {key!r}, but its response does not fit: {error}"
-        raise errors.CallFailed(detail, reason="bad_response") from error
+        raise errors.CallFailed(without_controls(detail), reason="bad_response") from error
     return response
 
 
@@ -142,7 +142,8 @@ def _error_of(method: Method[Any, Any], key: str, answer: Answer) -> Exception:
     call = f"{method.name!r} for {key!r}"
     if answer.outcome != Outcome.RAISED:
         kind, reason = _ERRORS.get(answer.outcome, (errors.OutcomeUnknown, ""))
-        return kind(f"{call}: {answer.value.decode(errors='replace')}", reason=reason)
+        text = without_controls(answer.value.decode(errors="replace"))
+        return kind(f"{call}: {text}", reason=reason)
     try:
         described = msgspec.msgpack.decode(answer.value)
         error, name = rebuild_error(described, method.raises), described["classes"][0][1]
@@ -150,5 +151,5 @@ def _error_of(method: Method[Any, Any], key: str, answer: Answer) -> Exception:
         error, name = None, "an error"
     if error is None or isinstance(error, errors.ShardCoordinatorError):
         detail = f"{call} raised {name}, which this side's `raises` lacks"
-        return errors.CallFailed(detail, reason="handler_failed")
+        return errors.CallFailed(without_controls(detail), reason="handler_failed")
     return error

@@ -265,7 +265,7 @@ class Router:
     async def ask_many[K: Key, Q, R](
         self, requests: Mapping[K, Q], method: Method[Q, R], *, timeout_s: float = CALL_TIMEOUT_S
     ) -> AskResults[K, R]:
-        """Like `ask` for each key, with up to 2,000 calls at a time. Each has its own outcome."""
+        """Like `ask` for each key, with its own outcome. An owner gets up to 2,000 at a time."""
         return await (self._asker or self._new_asker()).ask_many(requests, method, timeout_s)
 
     def _new_asker(self) -> Asker:

@@ -7,7 +7,7 @@ from functools import partial
 
 import pytest
 
-from shard_coordinator import CallFailed, Method, OutcomeUnknown, Switchboard, TimedOut
+from shard_coordinator import Method, OutcomeUnknown, Switchboard, TimedOut
 from tests.client.calls.fleet import Work, work
 
 
@@ -302,7 +302,7 @@ async def test_a_drain_waits_for_a_handler_as_long_as_for_a_tasks_block(fleet):
     await fleet.cluster.settle()
     await stop(fleet, "drain", old)
     assert await long == "a"
-    assert type(await endless) is CallFailed
+    assert isinstance(await endless, OutcomeUnknown)
     assert fleet.begun == {1: 1, 2: 1}
 
 

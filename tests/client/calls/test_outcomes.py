@@ -17,7 +17,7 @@ from shard_coordinator import (
 )
 from shard_coordinator.errors import Invalid
 from shard_coordinator.link.call_frames import VALUE_BYTES_MAX
-from shard_coordinator.routing import asks
+from shard_coordinator.routing import lanes
 from tests.client.calls.fleet import ClosedError, FrozenError, Work, work
 
 
@@ -141,7 +141,7 @@ async def test_each_key_of_many_has_its_own_outcome(fleet):
 
 
 async def test_many_keys_do_not_overload_their_owner(fleet, monkeypatch):
-    monkeypatch.setattr(asks, "_OPEN_CALLS_MAX", 5)
+    monkeypatch.setattr(lanes, "_OPEN_CALLS_MAX", 5)
     await fleet.add("a", {"max_calls": 5})
     requests = {number: Work(number, sleep_s=1) for number in range(20)}
     assert len((await fleet.router.ask_many(requests, work)).values) == 20

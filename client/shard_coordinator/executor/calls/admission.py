@@ -15,7 +15,8 @@ from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.calls.threads import ThreadLimits
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.states import ShardStates
-from shard_coordinator.link.call_frames import Outcome
+from shard_coordinator.link.call_frames import Ask, Outcome
+from shard_coordinator.ownership.requests import Request
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.attempts import RETRY_MAX_S
 from shard_coordinator.routing.receipts import Receiver
@@ -57,16 +58,16 @@ class Admission:
             call.fail(Outcome.REJECTED, "the executor is exiting")
         elif (served := self._served.get(frame.method)) is None:
             text = "its owner has no handler; deploy owners first"
-            self._refuse(call, Outcome.UNKNOWN_METHOD, text)
+            self._refuse(call, None, Outcome.UNKNOWN_METHOD, text)
         elif self.tasks and (overload := self._limits.overload(served, frame.key)):
-            self._refuse(call, Outcome.OVERLOADED, overload)
+            self._refuse(call, served, Outcome.OVERLOADED, overload)
         else:
             return served
         return None
 
-    def _refuse(self, call: Incoming, outcome: Outcome, text: str) -> None:
+    def _refuse(self, call: Incoming, served: Served | None, outcome: Outcome, text: str) -> None:
         """Only the owner may end a call. A router also tries a former owner, and the next one."""
-        if self._lookups.admitting(call.frame.key, call.frame.chain) is None:
+        if self._shard_for(call.frame, served) is None:
             outcome, text = Outcome.REJECTED, NOT_HERE
         call.fail(outcome, text)
 
@@ -82,7 +83,7 @@ class Admission:
         frame = call.frame
         while not self._pacer.admits_step():
             await self._pacer.enter()
-        shard = self._lookups.admitting(frame.key, frame.chain)
+        shard = self._shard_for(frame, served)
         if shard is None and frame.may_be_arriving:
             deadline = lease_now_s() + min(RETRY_MAX_S, frame.left_s / 4)
             shard = await self._receiver.arrival(frame.key, deadline)
@@ -96,7 +97,21 @@ class Admission:
             await call.turn.wait()
         while not self._pacer.admits_step():
             await self._pacer.enter()
-        return self._lookups.admitting(frame.key, frame.chain)
+        return self._shard_for(frame, served)
+
+    def _shard_for(self, frame: Ask, served: Served | None) -> Shard | None:
+        shard = self._lookups.admitting(frame.key, frame.chain)
+        if shard is None and served is not None and served.while_stopping:
+            return self._lookups.waiting_for_work(frame.key)
+        return shard
+
+    def enter(self, call: Incoming, served: Served, shard: Shard) -> Request:
+        """Return the request that makes an admitted call its shard's work."""
+        call.phase = Phase.ENTERED
+        request = Request.whole(shard, served.method.name, served.what, (), call.frame.chain)
+        if served.while_stopping and request.use is not None:
+            request.use.runs_while_stopping = True
+        return request
 
     def follow(self, call: Incoming, served: Served, task: asyncio.Task[None]) -> None:
         """Count a call that waits. No other call can begin beside one that does not."""

@@ -1,10 +1,11 @@
 """Answers a call that has ended without a response or a declared error.
 
 Once a handler has begun, its call is never rejected, whatever it raises, because the router would
-repeat it. For the same reason no error of the kit crosses as it is. The `TimedOut` of a handler's
-own call would tell the outer caller that nothing has run.
+repeat it. For the same reason no error of the kit crosses as it is, except `OutcomeUnknown`. The
+`TimedOut` of a handler's own call would tell the outer caller that nothing has run.
 """
 
+import asyncio
 import logging
 from typing import Final
 
@@ -30,7 +31,8 @@ class Failures:
     def answer(self, call: Incoming, served: Served, error: Exception) -> None:
         """Answer a call for which a handler or a store has raised the error."""
         if call.phase is Phase.BEGUN:
-            call.fail(Outcome.FAILED, text_of(error))
+            outcome = Outcome.UNKNOWN if is_undecided(error) else Outcome.FAILED
+            call.fail(outcome, text_of(error))
         elif isinstance(error, errors.Misdirected | errors.FencedOut | errors.LeaseLost):
             call.fail(Outcome.REJECTED, str(error))
             return
@@ -47,6 +49,29 @@ def answer_without_result(call: Incoming) -> None:
         call.fail(Outcome.UNKNOWN, "the handler was cancelled")
     else:
         call.fail(Outcome.REJECTED, NOT_HERE)
+
+
+def is_undecided(error: BaseException) -> bool:
+    """Whether the error, or one that led to it, leaves a save or a call that may still take effect.
+
+    That is also so if a stop has cancelled the handler, because the stop then saves its changes.
+    """
+    unread, seen = [error], set[int]()
+    while unread:
+        one = unread.pop()
+        if id(one) in seen:
+            continue
+        seen.add(id(one))
+        cause = one.__cause__ if one.__suppress_context__ else one.__context__
+        if isinstance(one, errors.OutcomeUnknown):
+            return True
+        if isinstance(one, errors.LeaseLost) and isinstance(cause, asyncio.CancelledError):
+            return True
+        if isinstance(one, BaseExceptionGroup):
+            unread += one.exceptions
+        if cause is not None:
+            unread.append(cause)
+    return False
 
 
 def text_of(error: Exception) -> str:

@@ -9,7 +9,6 @@ from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.methods import Method, decoders_of
 
-CALLS_MAX: Final = 10_000
 SHARD_CALLS_MAX: Final = 1_000
 _INPUTS: Final = ("state", "stored")
 
@@ -32,11 +31,17 @@ class Served:
     """A method's handler, and its calls in progress."""
 
     def __init__(
-        self, method: Method[Any, Any], handler: Callable[..., Any], limit: int, shard_limit: int
+        self,
+        method: Method[Any, Any],
+        handler: Callable[..., Any],
+        limit: int | None,
+        shard_limit: int,
+        *,
+        while_stopping: bool = False,
     ) -> None:
-        for name, value in ("max_calls", limit), ("max_calls_per_shard", shard_limit):
-            if not isinstance(value, int) or value < 1:
-                raise ValueError(f"{name} must be a whole number of at least 1, got {value!r}")
+        if limit is not None:
+            _check_limit("max_calls", limit)
+        _check_limit("max_calls_per_shard", shard_limit)
         self.method: Final = method
         self.decode: Final = decoders_of(method)[0].decode
         self.handler: Final = handler
@@ -45,8 +50,14 @@ class Served:
         self.what: Final = f"a call of {method.name}"
         self.limit: Final = limit
         self.shard_limit: Final = shard_limit
+        self.while_stopping: Final = while_stopping
         self.count = 0
         self.counts: Final[dict[str, int]] = {}  # by shard
+
+
+def _check_limit(name: str, value: object) -> None:
+    if not isinstance(value, int) or value < 1:
+        raise ValueError(f"{name} must be a whole number of at least 1, got {value!r}")
 
 
 def _inputs_of(handler: Callable[..., Any], method: Method[Any, Any]) -> tuple[str, ...]:

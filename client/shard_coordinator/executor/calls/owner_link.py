@@ -5,6 +5,7 @@ from collections.abc import Callable, Collection
 from typing import Final
 
 from shard_coordinator.executor.calls.incoming import Incoming, Phase
+from shard_coordinator.executor.calls.unread import SharedMemory, UnreadAnswers
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome
@@ -35,6 +36,7 @@ class OwnerLink(BaseLink):
         tickets: str,
         valid_digests: Callable[[], Collection[str]],
         begin: Callable[[Incoming], object],
+        memory: SharedMemory,
     ) -> None:
         super().__init__()
         self.channels = {}
@@ -44,7 +46,9 @@ class OwnerLink(BaseLink):
         self._begin: Final = begin
         self._unsent: list[Answer] = []
         self._unsent_bytes = 0
+        self._unread: Final = UnreadAnswers(memory)
         self._rejections = 0
+        wire.on_room = self._write_unread
 
     @property
     def has_ticket(self) -> bool:
@@ -83,8 +87,7 @@ class OwnerLink(BaseLink):
 
     def _refusal(self, count: int) -> tuple[Outcome, str] | None:
         """Return why the link's calls cannot begin now, if so."""
-        wire = self._wire
-        if wire.is_full and wire.transport.get_write_buffer_size() > _BACKLOG_BYTES_MAX:
+        if self._unread.size > _BACKLOG_BYTES_MAX:
             self._rejections += count
             return Outcome.REJECTED, "the router has not read its earlier answers"
         self._rejections = 0
@@ -102,9 +105,30 @@ class OwnerLink(BaseLink):
 
     def flush(self) -> None:
         """Send the queued answers."""
-        if self._unsent:
-            batch, self._unsent, self._unsent_bytes = self._unsent, [], 0
-            self._wire.write(frames.encode(batch))
+        if not self._unsent:
+            return
+        message, self._unsent, self._unsent_bytes = frames.encode(self._unsent), [], 0
+        if not (self._wire.is_full or self._unread.size):  # a goodbye must follow all answers
+            self._wire.write(message)
+        elif not self._wire.transport.is_closing():
+            try:
+                self._unread.add(message)
+            except OSError as error:
+                self._give_up(error)
+
+    def _write_unread(self) -> None:
+        try:
+            while self._unread.size and not self._wire.is_full:
+                self._wire.write(self._unread.take())
+        except OSError as error:
+            self._give_up(error)
+
+    def _give_up(self, error: OSError) -> None:
+        """End the connection, so that the router reports its open calls as unknown."""
+        hint = "a caller has not read its answers; check it, and the free space of TMPDIR"
+        _log.warning("unread_answers_dropped error=%s hint=%s", error, hint)
+        self._wire.transport.abort()
+        self._unread.clear()
 
     def say_goodbye(self) -> None:
         """Take no more calls. The router retries all but those whose handler has begun."""
@@ -113,17 +137,22 @@ class OwnerLink(BaseLink):
         for call in list(self.channels.values()):
             if call.phase is Phase.BEGUN:
                 call.fail(Outcome.UNKNOWN, "the owner has exited while the handler was running")
-        self.end()
+        self._drop_calls()
         self.answer(0, Outcome.GOODBYE, b"")
 
     def dismiss(self) -> None:
-        """Say goodbye, and close the connection whatever the router does."""
+        """Say goodbye, and close the connection unless answers still wait for it."""
         self.say_goodbye()
         self.flush()
-        self._wire.transport.close()
+        if not self._unread.size:
+            self._wire.transport.close()
 
     def end(self) -> None:
-        """Drop the calls that have not begun."""
+        """Drop the unread answers, and the calls that have not begun."""
+        self._unread.clear()
+        self._drop_calls()
+
+    def _drop_calls(self) -> None:
         self.is_open = False
         calls, self.channels = self.channels, {}
         for call in calls.values():

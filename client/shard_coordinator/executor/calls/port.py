@@ -13,6 +13,7 @@ from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.errors import TimedOut
 from shard_coordinator.executor.calls.owner_link import NO_TICKET, OwnerLink, digests_of
 from shard_coordinator.executor.calls.stages import Stages
+from shard_coordinator.executor.calls.unread import SharedMemory
 from shard_coordinator.executor.components import Components
 from shard_coordinator.link.addresses import PeerAddress, WorkerAddress, read_address
 from shard_coordinator.link.call_frames import CALLS_PROTOCOLS
@@ -36,6 +37,7 @@ class CallPort(LinkServer):
         self._components: Final = components
         self._heartbeats: Final = components.heartbeats
         self._stages: Final = stages
+        self._unread_memory: Final = SharedMemory()
         self._resources: Final = contextlib.ExitStack()
         self._expired: set[OwnerLink] = set()  # the idle links without a ticket at the last tick
 
@@ -109,4 +111,5 @@ class CallPort(LinkServer):
         return "", NO_TICKET if digests_of(proof).isdisjoint(self._valid_digests()) else ""
 
     def _open_link(self, wire: Wire, proof: str) -> OwnerLink:
-        return wire.attach(OwnerLink(wire, proof, self._valid_digests, self._stages.begin))
+        link = OwnerLink(wire, proof, self._valid_digests, self._stages.begin, self._unread_memory)
+        return wire.attach(link)

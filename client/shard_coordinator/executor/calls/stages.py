@@ -10,13 +10,12 @@ from shard_coordinator.executor.calls.admission import Admission
 from shard_coordinator.executor.calls.decoding import decode
 from shard_coordinator.executor.calls.failures import Failures, answer_without_result
 from shard_coordinator.executor.calls.handlers import Handlers
-from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
+from shard_coordinator.executor.calls.incoming import Incoming, Result
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.calls.saves import Saves
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.states import ShardStates
 from shard_coordinator.ownership.load import HANDLES_MAX, LoadRecorder
-from shard_coordinator.ownership.requests import Request
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.receipts import Receiver
 
@@ -61,8 +60,7 @@ class Stages:
             shard = admission.at_once(call, served) or await admission.wait(call, served)
             if shard is None or not decode(call, served):
                 return
-            call.phase = Phase.ENTERED
-            with Request.whole(shard, served.method.name, served.what, (), call.frame.chain):
+            with admission.enter(call, served, shard):
                 if (stores := self._saves.stores_of(served, shard)) is None:
                     steps = handle(call, served, shard, None)
                 else:

@@ -6,7 +6,8 @@ from typing import Any, Final
 
 from shard_coordinator.executor.shards.departures import Departures
 from shard_coordinator.executor.shards.shard_run import ShardRun
-from shard_coordinator.ownership.activity import Rank
+from shard_coordinator.ownership.activity import Rank, Use
+from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import admits, rank_of_local_call
 from shard_coordinator.ownership.shard import Shard
 
@@ -57,11 +58,20 @@ class ShardLookups:
 
         The rank is found last, because most local calls are for the keys of other executors.
         """
-        shard = self._runs.get(key)
-        if shard is None or not (shard.is_serving and shard.handle.may_act()):
+        if (handle := self._with_state(key)) is None:
             return None
-        activity = shard.handle.activity
-        return shard.handle if activity.work() and admits(activity, find_rank()) else None
+        return handle if handle.activity.work() and admits(handle.activity, find_rank()) else None
+
+    def waiting_for_work(self, key: str) -> Shard | None:
+        """Return a closed shard for a method that is served `while_stopping`, if work holds it."""
+        handle = self._with_state(key)
+        if handle is None or handle.activity.finished_at is not None:
+            return None
+        return handle if any(map(_holds_stop, handle.activity.work())) else None
+
+    def _with_state(self, key: str) -> Shard | None:
+        shard = self._runs.get(key)
+        return shard.handle if shard and shard.is_serving and shard.handle.may_act() else None
 
     def may_arrive(self, key: str) -> bool:
         """Whether a request should wait for a shard that takes none at present."""
@@ -108,3 +118,9 @@ class ShardLookups:
     def key_of_task(self, task: asyncio.Task[Any]) -> str | None:
         """Return the key of the shard whose run has the task. Thread-safe."""
         return next((key for key, one in self._runs.copy().items() if one.has_task(task)), None)
+
+
+def _holds_stop(use: Use) -> bool:
+    """Such calls, their blocks and their saves must not keep a shard open for each other."""
+    around = use.enclosing if isinstance(use, Block) else []
+    return not (use.is_unsaved or any(one.runs_while_stopping for one in (use, *around)))
