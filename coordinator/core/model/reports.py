@@ -59,7 +59,7 @@ class ProcessSignals(Struct, frozen=True, gc=False, forbid_unknown_fields=True, 
     """Its slots for scheduled jobs, unless its user has declared a capacity, or for web requests.
     `busy_ratio` is then the share of them in use. A capacity that comes from them is not
     enforced."""
-    memory: MemorySignals | None = None  #: Send it only after a response with `accepts_memory`.
+    memory: MemorySignals | None = None  #: Send it if the container has a memory limit.
 
 
 class RunningWork(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
@@ -285,7 +285,7 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     health: HealthReport | None = None
     """In every heartbeat of an executor that has a health check."""
     requests: RequestsReport | None = None
-    """After a response with `accepts_requests`, in every heartbeat once a shard has served one."""
+    """Send it in every heartbeat once a shard has served one."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it
