@@ -57,6 +57,10 @@ calling_task: Final = contextvars.ContextVar[Callable[[], asyncio.Task[Any] | No
 """A weak reference to the run's task from which the running code, such as a thread's call, came."""
 state_task: Final = contextvars.ContextVar[asyncio.Task[Any] | None]("state_task", default=None)
 """The task that holds an executor's `state` for a shard, in its own context."""
+generator_task: Final = contextvars.ContextVar[asyncio.Task[Any] | None](
+    "generator_task", default=None
+)
+"""The task that runs a shard's generator or its `state` generator, in its own context."""
 is_measured: Final = contextvars.ContextVar("is_measured", default=False)
 """Set in the context of measured code. A task that is given a copy of that context is charged to
 the same shard, and one that is given another context serves all shards. Without this variable, the

@@ -5,6 +5,7 @@ them whenever it needs an answer, and imports none of the web's or the stores' c
 """
 
 from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, nullcontext
 from types import TracebackType
 from typing import Any, Final, Protocol, cast
 
@@ -98,7 +99,9 @@ class Participants:
         self.on_state_open: Final = on_state_open
         """A participant calls this when a shard opens state that its stop must save."""
         self.new_store_request: Callable[..., StoreRequest] | None = None
-        """Set once a shard has opened a store. It takes `is_write`."""
+        """Set once a shard has opened a store. It takes the shard and `is_write`."""
+        self.saving_after_job: Callable[[Any], AbstractAsyncContextManager[Any]] = nullcontext
+        """Likewise. It takes the shard, and waits for the values that its generators hold."""
         self._by_class: Final[dict[type, Participant]] = {}
 
     def __iter__(self) -> Iterator[Participant]:

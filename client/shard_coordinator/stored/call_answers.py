@@ -1,6 +1,6 @@
-"""Lets the answer to a typed call wait for saves, by the rules for a web response.
+"""Lets the answer to a typed call wait for saves, by the rules of `request_keys.py`.
 
-`asgi/serving/stored_response.py` explains them. A call is a write, unless its method only reads.
+A call is a write, unless its method only reads.
 """
 
 import asyncio
@@ -8,6 +8,7 @@ from types import TracebackType
 from typing import Any, Final
 
 from shard_coordinator.errors import OutcomeUnknown
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored import calls
 from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.request_keys import RequestKeys
@@ -22,17 +23,24 @@ class CallAnswer:
     __slots__ = ("_keys", "_own")
 
     def __init__(
-        self, own: StoredValue[Any] | None = None, *, is_write: bool, waits_for_own: bool = False
+        self,
+        shard: Shard,
+        own: StoredValue[Any] | None = None,
+        *,
+        is_write: bool,
+        waits_for_own: bool = False,
     ) -> None:
         """`own` is an unopened use of the executor's `state`."""
         self._own: Final = own
-        self._keys: Final = RequestKeys(own if waits_for_own else None, is_write=is_write)
+        self._keys: Final = RequestKeys(own if waits_for_own else None, shard, is_write=is_write)
         if own is None and not is_write:
             self._keys.wait_before_read = _until_written
 
     async def __aenter__(self) -> StoredValue[Any] | None:
         if self._own is not None:
             await self._own.__aenter__()
+        elif not self._keys.is_write:
+            await self._keys.hold_read_for_generators()
         self._keys.__enter__()
         return self._own
 

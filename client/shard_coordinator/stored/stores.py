@@ -16,8 +16,8 @@ from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.shard import Shard, participants_of
 from shard_coordinator.ownership.work import note_step, refusal
 from shard_coordinator.stored import calls, other_keys
-from shard_coordinator.stored.backends import Backend, Limits, note_pool
-from shard_coordinator.stored.cache import Cache, not_saved
+from shard_coordinator.stored.backends import Backend, Limits
+from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.call_answers import CallAnswer
 from shard_coordinator.stored.database.marks import Marks
 from shard_coordinator.stored.database.shared_tables import TableUser
@@ -28,9 +28,10 @@ from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
+from shard_coordinator.stored.held_values import Held, holding
 from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.reports import StoreReports, store_reports
-from shard_coordinator.stored.request_keys import request_keys
+from shard_coordinator.stored.request_keys import request_keys, saving_held_values
 from shard_coordinator.stored.uses import KeyUse
 from shard_coordinator.stored.values import (
     ForeignValue,
@@ -173,6 +174,7 @@ class Stored[T]:
         reports = store_reports(shard)
         if (participants := participants_of(shard)) is not None:
             participants.new_store_request = CallAnswer
+            participants.saving_after_job = saving_held_values
         return self._opening(shard, shard_of, shard_count, reports, ends_when_idle=ends_when_idle)
 
     def _opening(
@@ -246,10 +248,13 @@ class Stored[T]:
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(cache, run, name, request_key):
-                await self._wait_before_read(cache, shard, name)
-                async with self.borrow(shard, name, allow_unreadable=allow_unreadable) as value:
+                if (keys := request_keys.get()) is not None:
+                    await keys.hold_read(cache, shard, name)
+                use: KeyUse[Entry] = KeyUse()
+                value = self.borrow(shard, name, allow_unreadable=allow_unreadable, use=use)
+                async with value:
                     self._hold_response_for(value)
-                    with keeping_for_blocks(cache, value):
+                    with keeping_for_blocks(cache, value), holding(shard, Held(value, cache, use)):
                         yield value
                 return
             try:
@@ -259,37 +264,19 @@ class Stored[T]:
                 explain_to_request(error)
                 raise
             if may_change:
-                use: KeyUse[Entry] = KeyUse(is_own=False, may_confirm=False, saves_at_end=True)
+                use = KeyUse(is_own=False, may_confirm=False, saves_at_end=True)
                 async with (
                     self.borrow(shard, name, allow_unreadable=allow_unreadable, use=use) as value,
                     saving_at_end(cache, value, self._will_response_wait),
                 ):
                     self._hold_response_for(value)
-                    with keeping_for_blocks(cache, value):
+                    with keeping_for_blocks(cache, value), holding(shard, Held(value, cache, use)):
                         yield value
                 if (keys := request_keys.get()) is not None and not use.is_left_to_response:
                     keys.discard(value)  # the conflict of a later block does not concern it
             else:
                 async with ForeignValue[T](cache, shard, name) as value:
                     yield value
-
-    async def _wait_before_read(self, cache: Cache, shard: Shard, key: str) -> None:
-        """Hold a read before it gets its first key; see `Cache.write_before_read`.
-
-        Its handler may have the connection that the write needs. It still waits, for at most
-        `timeout_s`: the database may only be slow, and a GET that went on could take an item for a
-        client that gives up.
-        """
-        keys = request_keys.get()
-        if keys is None or keys.wait_before_read is None or self._limits.respond_before_save:
-            return
-        if (written := cache.write_before_read(shard, key)) is None:
-            return
-        if isinstance(await keys.wait_before_read(written), TimeoutError):
-            error = not_saved(key)
-            note_pool(error, cache.backend)
-            explain_to_request(error)
-            raise error
 
     def _hold_response_for(self, value: StoredValue[T]) -> None:
         if not self._limits.respond_before_save and (keys := request_keys.get()) is not None:
@@ -354,7 +341,7 @@ class Stored[T]:
             is_changing=is_write, is_read=not (is_write or waits), may_confirm=not waits
         )
         own = self.borrow(shard, shard.key, use=use)
-        return CallAnswer(own, is_write=is_write, waits_for_own=waits)
+        return CallAnswer(shard, own, is_write=is_write, waits_for_own=waits)
 
     def _write_before_read(self, shard: Shard) -> Waiter | None:
         return write_before_read(self, shard, shard.key) if self._limits.holds_reads else None

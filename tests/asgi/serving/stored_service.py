@@ -52,6 +52,7 @@ class Service:
         self.cluster, self.database = cluster, (database := Database())
         self.store = Stored(database.load, database.save, delete=database.delete, **options)
         state = self.open_store if has_generator else StoredKeys(self.store, str, 1, ())
+        self.holds_key = has_generator == "holding"
         self.shards = LocalShards(state, 1, LoadRecorder())
         self.executor = Executor(
             cluster.endpoints, namespace="test", name="a", finish_timeout_s=300
@@ -65,8 +66,9 @@ class Service:
         return [event.detail for event in page.events]
 
     async def open_store(self, shard):
-        async with self.store.open(shard):
-            yield
+        use = self.store.use(shard, "k") if self.holds_key else contextlib.nullcontext()
+        async with self.store.open(shard), use as stored:
+            yield stored
 
     async def call(self, handler, method="POST", key="k", *, layers=0, **fields):
         """Serve a request with a FastAPI handler."""

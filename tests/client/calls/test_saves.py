@@ -55,7 +55,12 @@ async def serve(fleet, form, **limits):
         async with store.open(shard):
             yield
 
-    executor = fleet.executor("a", state=open_store if form == "use" else store)
+    async def hold_value(shard):
+        async with store.open(shard), store.use(shard) as stored:
+            yield stored.value
+
+    states = {"use": open_store, "held": hold_value, "held in thread": hold_value}
+    executor = fleet.executor("a", state=states.get(form, store))
 
     async def add_to_state(_shard, number, state):
         return database.change(state, number)
@@ -81,15 +86,17 @@ async def serve(fleet, form, **limits):
         async with store.use(shard) as stored:
             return stored.value
 
-    handlers = {"state": add_to_state, "thread": add_in_thread, "transaction": add_in_transaction}
-    executor.serve(add)(handlers.get(form, add_in_use))
+    handlers = {"use": add_in_use, "transaction": add_in_transaction}
+    executor.serve(add)(add_in_thread if "thread" in form else handlers.get(form, add_to_state))
     executor.serve(read)(read_in_use if form == "use" else read_state)
     await fleet.enter(executor)
     await fleet.cluster.place({"x": "a"})
     return database
 
 
-@pytest.mark.parametrize("form", ["state", "thread", "transaction", "use"])
+@pytest.mark.parametrize(
+    "form", ["state", "thread", "transaction", "use", "held", "held in thread"]
+)
 async def test_a_value_or_a_declared_error_is_sent_after_the_save(fleet, form):
     database = await serve(fleet, form)
     assert await fleet.router.ask("x", add, 1) == database.rows["x"] == [1]
@@ -97,8 +104,9 @@ async def test_a_value_or_a_declared_error_is_sent_after_the_save(fleet, form):
     assert database.rows["x"] == [1, -1]
 
 
-async def test_many_keys_and_many_calls_share_a_commit(fleet):
-    database = await serve(fleet, "state")
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_many_keys_and_many_calls_share_a_commit(fleet, form):
+    database = await serve(fleet, form)
     keys = [f"k{number}" for number in range(50)]
     await fleet.router.ask_many(dict.fromkeys(keys, 0), add)
     database.commits = 0
@@ -107,8 +115,9 @@ async def test_many_keys_and_many_calls_share_a_commit(fleet):
     assert database.commits <= 3
 
 
-async def test_an_answer_shows_no_change_that_was_made_during_its_save(fleet):
-    database = await serve(fleet, "state")
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_an_answer_shows_no_change_that_was_made_during_its_save(fleet, form):
+    database = await serve(fleet, form)
     first = fleet.start("x", 1, add)
     await fleet.cluster.advance(0.5)
     second = fleet.start("x", 2, add)
@@ -129,21 +138,23 @@ async def test_a_save_that_is_not_confirmed_is_unknown_and_then_refuses_calls(fl
     assert database.rows["x"] == [1]
 
 
-async def test_a_change_that_the_fence_rejects_is_no_success(fleet):
-    database = await serve(fleet, "state", fenced=True)
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_a_change_that_the_fence_rejects_is_no_success(fleet, form):
+    database = await serve(fleet, form, fenced=True)
     database.error = FencedOut("newer owner", epoch=1, highest=2)
     assert (type(await fleet.start("x", 1, add)), database.rows) == (OutcomeUnknown, {})
     database.error = None
 
 
-async def test_a_value_that_cannot_be_saved_fails_its_call(fleet):
-    database = await serve(fleet, "state")
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_a_value_that_cannot_be_saved_fails_its_call(fleet, form):
+    database = await serve(fleet, form)
     database.change = lambda value, _number: value.append(lambda: None) or []
     error = await fleet.start("x", 1, add)
     assert (type(error), error.reason, database.rows) == (CallFailed, "not_saved", {})
 
 
-@pytest.mark.parametrize("form", ["state", "use"])
+@pytest.mark.parametrize("form", ["state", "use", "held"])
 async def test_a_read_waits_only_for_a_change_that_another_call_waits_for(fleet, form):
     database = await serve(fleet, form)
     began_at = fleet.cluster.now()
@@ -156,8 +167,9 @@ async def test_a_read_waits_only_for_a_change_that_another_call_waits_for(fleet,
         await writing
 
 
-async def test_a_read_that_has_begun_waits_for_the_change_that_it_shows(fleet):
-    database = await serve(fleet, "state")
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_a_read_that_has_begun_waits_for_the_change_that_it_shows(fleet, form):
+    database = await serve(fleet, form)
     database.read_s = 0.5
     reading = fleet.start("x", None, read)
     await fleet.cluster.until(lambda: database.reads)
@@ -166,8 +178,9 @@ async def test_a_read_that_has_begun_waits_for_the_change_that_it_shows(fleet):
     await writing
 
 
-async def test_a_read_behind_a_write_that_hangs_does_not_begin(fleet):
-    database = await serve(fleet, "state")
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_a_read_behind_a_write_that_hangs_does_not_begin(fleet, form):
+    database = await serve(fleet, form)
     database.is_up.clear()
     writing = fleet.start("x", 1, add)
     await fleet.cluster.advance(2)
@@ -179,8 +192,9 @@ async def test_a_read_behind_a_write_that_hangs_does_not_begin(fleet):
 
 
 @pytest.mark.parametrize("option", ["respond_before_save", "show_unsaved"])
-async def test_the_stores_options_end_the_waits(fleet, option):
-    database = await serve(fleet, "state", **{option: True})
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_the_stores_options_end_the_waits(fleet, form, option):
+    database = await serve(fleet, form, **{option: True})
     writing = fleet.start("x", 1, add)
     await fleet.cluster.advance(0.5)
     assert writing.done() is (option == "respond_before_save")

@@ -261,7 +261,7 @@ class LocalShards:
         self, shard: Shard, app: App, scope: Scope, receive: Receive, send: Send
     ) -> Awaitable[None]:
         if shard.activity.flushes and scope["type"] == "http":  # it has an open store
-            return serve_with_stores(app, scope, receive, send, self._store_errors)
+            return serve_with_stores(app, scope, receive, send, self._store_errors, shard=shard)
         call: Awaitable[None] = app(scope, receive, send)
         return call
 

@@ -1,8 +1,7 @@
-"""The response to a request that uses a `Stored`: it tells of a change only after the save.
+"""Lets a web response wait for saves, by the rules of `stored/request_keys.py`.
 
-The response to a write waits for its keys' changes, unless it reports a server error. The wait
-comes before each message that tells the client of the result: the start of the response, and its
-end. If the length is known, the start is kept until the first part of the body. An ordinary
+A write waits before each message that tells the client of the result: the start of the response,
+and its end. If the length is known, the start is kept until the first part of the body. An ordinary
 response is thus delayed once, and not by a second write for the changes of other requests.
 
 A response that is sent from inside a transaction fails, because its background tasks would run
@@ -13,10 +12,8 @@ dependency always ends before the application returns. So the end of the respons
 then, while the application goes on. It is also held after a failed block, whose error may still be
 on its way.
 
-The response to a read may show a change for whose save someone else waits. A client whose write has
-timed out would find its change, and rely on it. So the read waits for that save too, once, before
-its start. It causes no snapshot and no write, so a read that counts its views is not delayed.
-`held_read.py` keeps its response, so that its application need not wait.
+A read waits once, before its start. `held_read.py` keeps its response, so that its application need
+not wait.
 """
 
 import asyncio
@@ -48,6 +45,7 @@ from shard_coordinator.asgi.serving.held_read import HeldRead
 from shard_coordinator.asgi.serving.save_waits import CLIENT_LEFT, release_slot, wait_with_client
 from shard_coordinator.errors import OutcomeUnknown, Refused, ShardCoordinatorError, Unavailable
 from shard_coordinator.executor.deadlines import CLEANUP_S
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.backends import POOL_HINT
 from shard_coordinator.stored.failures import (
     FailureRecord,
@@ -101,16 +99,18 @@ class StoreErrors:
 
 
 async def serve_with_stores(
-    app: App, scope: Scope, receive: Receive, send: Send, errors: StoreErrors
+    app: App, scope: Scope, receive: Receive, send: Send, errors: StoreErrors, *, shard: Shard
 ) -> None:
     """Run an HTTP request on a shard whose `state` generator has opened a `Stored`."""
-    keys = RequestKeys(None, is_write=is_write(scope)) if may_wait(scope) else None
+    keys = RequestKeys(None, shard, is_write=is_write(scope)) if may_wait(scope) else None
     failures, client = RequestFailures(), ClientWatch(scope, receive)
     response = StoredResponse(app, scope, send, errors, failures=failures, keys=keys)
     if keys is not None and not keys.is_write:
         keys.wait_before_read = partial(wait_with_client, scope, client)
     try:
         with failures, keys or NO_KEYS:
+            if keys is not None and not keys.is_write:
+                await keys.hold_read_for_generators()
             await response.run(client.receive)
     except Exception as error:
         if not await response.explain(error):

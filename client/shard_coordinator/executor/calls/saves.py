@@ -29,7 +29,7 @@ class Saves:
         if self._states is not None:
             stores = self._states.for_call(shard, is_write=is_write)
         if stores is None and (create := self._participants.new_store_request) is not None:
-            stores = create(is_write=is_write)
+            stores = create(shard, is_write=is_write)
         return stores
 
     async def handle_and_save(

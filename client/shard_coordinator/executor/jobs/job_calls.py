@@ -68,7 +68,8 @@ class JobCalls:
             shard.activity.thread_wait.is_for_job = False
 
     def _has_job(self, shard: Shard, *, with_state: bool) -> bool:
-        jobs = [use.job for use in shard.activity.requests() if isinstance(use, Attempt)]
+        runs = (use for use in shard.activity.requests() if isinstance(use, Attempt))
+        jobs = [run.job for run in runs if not (with_state and run.is_saving)]
         jobs += (job for one, job in self._calls.copy().values() if one is shard)
         return any("state" in job.inputs or not with_state for job in jobs)
 

@@ -11,6 +11,7 @@ import logging
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from typing import Any, Final
 
+from shard_coordinator._support.contexts import generator_task
 from shard_coordinator._support.tasks import shielded
 from shard_coordinator._support.user_code.callbacks import exit_as_error
 from shard_coordinator._support.user_code.pacing import paced
@@ -99,6 +100,7 @@ class GeneratorRun(Run):
 
     async def _run_both_halves(self) -> None:
         state_generator.set(None)
+        generator_task.set(asyncio.current_task())
         try:
             await paced(anext(self._generator))
         except StopAsyncIteration:

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from contextlib import AbstractAsyncContextManager
 from typing import Any, Final
 
-from shard_coordinator._support.contexts import state_task
+from shard_coordinator._support.contexts import generator_task, state_task
 from shard_coordinator.executor.runs.generators import GeneratorRun, state_generator
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.threads import in_one_thread
@@ -26,6 +26,7 @@ def generator_opener(state: Any, concurrency: int) -> OpenState:
         def create(shard: Shard) -> AsyncGenerator[Any]:
             generator: AsyncGenerator[Any] = state(shard)
             state_generator.set(generator)
+            generator_task.set(asyncio.current_task())
             return generator
 
         return contextlib.asynccontextmanager(create)

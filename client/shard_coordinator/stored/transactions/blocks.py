@@ -17,6 +17,7 @@ from shard_coordinator.stored import calls
 from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
+from shard_coordinator.stored.held_values import held_uses, own_save
 from shard_coordinator.stored.transactions.drafts import Draft
 from shard_coordinator.stored.transactions.edits import ConflictError
 from shard_coordinator.stored.transactions.mistakes import check_copy, check_copy_soon
@@ -51,9 +52,9 @@ class Block:
         "_cache",
         "_copy",
         "_has_changed",
-        "_has_copied",
         "_has_turn",
         "_is_committed",
+        "_request_use",
         "_use",
         "_was_delaying",
         "draft",
@@ -71,7 +72,9 @@ class Block:
         self._use: Final = use
         self._copy: Draft | None = None  # the draft, until it is dropped
         self._has_turn = self._was_delaying = False
-        self._has_copied = self._has_changed = self._is_committed = False
+        self._has_changed = self._is_committed = False
+        self._request_use: KeyUse[Entry] | None = None
+        """Set once it has its copy. It is `_use`, unless all requests share that of a generator."""
 
     async def begin(self) -> Draft:
         """Wait for the turn, and copy the value."""
@@ -92,8 +95,9 @@ class Block:
             raise Unavailable(text) from self.entry.error
         self.entry.require_readable()
         self.draft = self._copy = Draft(self.entry.value)
-        self._has_copied = True
-        use.open_blocks += 1
+        held = held_uses()
+        self._request_use = (held and held.use_of(self.entry)) or use
+        self._request_use.open_blocks += 1
         return self.draft
 
     async def _take_turn(self) -> None:
@@ -170,8 +174,9 @@ class Block:
             left_s = _SLOT_FOR_SAVE_S - self._cache.saver.unsaved_s(self.entry)
             timer = self._cache.loop.call_later(left_s, release)
         try:
-            while not await self._try_to_save():
-                pass
+            with own_save(self.entry, self.opener):
+                while not await self._try_to_save():
+                    pass
         finally:
             if timer is not None:
                 timer.cancel()
@@ -200,8 +205,7 @@ class Block:
     def end(self) -> None:
         """Drop the copy, and let the next block begin."""
         self.drop_copy()
-        if self._has_copied:
-            use = self._use
+        if (use := self._request_use) is not None:
             use.open_blocks -= 1
             is_in_request = use.request_state is not None and self.opener is use.task
             use.has_last_block_failed = not (self._is_committed or is_in_request)
