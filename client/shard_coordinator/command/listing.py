@@ -128,16 +128,31 @@ def parse_output(output: bytes, shell_command: str) -> list[_Row]:
     printed = text.replace("\r\n", "\n").replace("\r", "\n").split("\n")
     if number := find_marked(printed):
         _log.warning("listed_key_skipped hint=line %d of --shards-from %s", number, MARK_PROBLEM)
-    lines = [line for line in map(str.rstrip, printed) if line]
-    if len(lines) > 1 and all(line.startswith("\t") for line in lines):
-        lines = [line.lstrip() for line in lines]  # an indented list, and not one of empty keys
-    with_key = [line.lstrip() for line in lines if line.partition("\t")[0].strip()]
+    lines = _without_indents(printed)
+    if numbers := [number for number, line in enumerate(lines, 1) if line and not _has_key(line)]:
+        _log.warning(
+            "listed_key_skipped hint=line %d of --shards-from has no key before its tab; if it is"
+            " an indented key, remove the tab (lines like this: %d)",
+            numbers[0],
+            len(numbers),
+        )
+    with_key = [line.lstrip() for line in lines if _has_key(line)]
     if with_key and (decoration := _find_decoration(with_key, shell_command)):
         raise ValueError(
             f"--shards-from printed a table, with the line {decoration[:40]!r}; print only rows,"
             " as with `psql -XqAt`, `mysql -NB` or `sqlite3 -tabs -noheader`"
         )
-    return [_parse_line(line) for line in lines]
+    return [_parse_line(line) for line in lines if line]
+
+
+def _without_indents(lines: list[str]) -> list[str]:
+    """A row whose key is NULL also begins with a tab, but it has no more tabs than other rows."""
+    tabs = max((line.count("\t") for line in lines if _has_key(line)), default=0)
+    return [line.strip() if line.count("\t") > tabs else line.rstrip() for line in lines]
+
+
+def _has_key(line: str) -> bool:
+    return bool(line.partition("\t")[0].strip())
 
 
 def _parse_line(line: str) -> _Row:

@@ -18,8 +18,11 @@ QUERY = 'mysql -e "SELECT t.id FROM tenants t"'
         (b"name\nNULL\nnull\n\\N\n", {"name": None, None: None}),
         (b"a\t1\n\t2\n", {"a": "1", None: "2"}),
         (b"  \t2\r\na\t1\r\n\t\r\n", {None: "2", "a": "1"}),
-        (b"\tid\n\t--\na\n", {None: "--", "a": None}),
-        ("\t2\n".encode("utf-8-sig"), {None: "2"}),
+        (b"\tid\n\t--\na\t\n", {None: "--", "a": None}),
+        ("\t2\na\t\n".encode("utf-8-sig"), {None: "2", "a": None}),
+        (b"a\n\tb\n", {"a": None, "b": None}),
+        (b"a\t1\n\tb\t2\n", {"a": "1", "b": "2"}),
+        (b"\ta\n", {"a": None}),
         (b"\ta\n\t\tb\t2\n\n", {"a": None, "b": "2"}),
         ("é\r\n".encode("utf-16"), {"é": None}),
     ],
@@ -42,6 +45,13 @@ def test_lines_are_keys_with_optional_versions(output, rows):
 def test_other_output_is_an_error_that_names_the_cause(output, cause):
     with pytest.raises(ValueError, match=cause):
         parse_output(output, QUERY)
+
+
+def test_a_line_that_may_be_an_indented_key_is_named(caplog):
+    parse_output(b"a\n\tb\n\t\n", QUERY)
+    assert not caplog.text
+    parse_output(b"a\t1\n\n\tb\n", QUERY)
+    assert "line 3 of --shards-from has no key" in caplog.text
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
