@@ -52,7 +52,9 @@ def dump(
 def _list_adapter(kind: Any) -> tuple[Any, bool]:
     pydantic: Any = sys.modules["pydantic"]
     own = getattr(kind, "__pydantic_config__", None) or getattr(kind, "model_config", {})
-    adapter = pydantic.TypeAdapter(list[kind], config={**own, "ser_json_inf_nan": "constants"})
+    # The record's schema has its own encoders. Here, one for `list` would get the whole record.
+    config = {**own, "ser_json_inf_nan": "constants", "json_encoders": None}
+    adapter = pydantic.TypeAdapter(list[kind], config=config)
     return adapter, "fallback" in inspect.signature(adapter.dump_python).parameters  # since 2.11
 
 

@@ -101,3 +101,13 @@ def test_an_excluded_field_stays_out_of_the_row(part):
 def test_unset_in_a_list_is_refused():
     with pytest.raises(TypeError, match="only a field can be UNSET"):
         TypedJson(Plan).encode(Plan({"seats": [UNSET]}))
+
+
+def test_an_encoder_for_lists_gets_only_the_records_own():
+    with pytest.warns(DeprecationWarning, match="json_encoders"):
+
+        class Team(pydantic.BaseModel):
+            model_config = pydantic.ConfigDict(json_encoders={list: lambda xs: [*map(str, xs)]})
+            members: list[int]
+
+    assert TypedJson(Team).encode(Team(members=[1])) == b'{"members":["1"]}'
