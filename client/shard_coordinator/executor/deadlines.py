@@ -35,6 +35,7 @@ class StopLimits(NamedTuple):
     finish_s: float = 0.0  # `finish_timeout_s`
     exit_began_at: float = NEVER
     exit_s: float = 0.0  # `leave_timeout_s`
+    late_blocks_s: float = 0.0  # for how long an exit waits for work if there is a late block
     # The defaults are long, because a program may catch a cancellation and save afterwards.
     repeat_s: float = 30.0  # for a task that has dropped its cancellation, while the lease lasts
     clean_up_min_s: float = 30.0  # for a `finally`, even if the lease is over
@@ -71,6 +72,7 @@ def stop_deadlines(
     work_ended_at: float = NEVER,
     cancelled_at: float = NEVER,
     cancellation_lost_at: float = NEVER,
+    has_late_block: bool = False,
 ) -> Deadlines:
     """Return the deadlines that follow from these events.
 
@@ -80,6 +82,7 @@ def stop_deadlines(
     finish_at = required_at + limits.finish_s
     late_work_ends_at = work_began_at + min(limits.finish_s, _LATE_WORK_S)
     exit_work_s = limits.exit_s * EXIT_SHARE
+    exit_wait_s = max(exit_work_s, limits.late_blocks_s) if has_late_block else exit_work_s
     save_at = lease_ends_at - _SAVE_S
     if overdue_at < lease_ends_at:
         save_at = min(save_at, overdue_at + _OVERDUE_WORK_SHARE * (lease_ends_at - overdue_at))
@@ -90,7 +93,7 @@ def stop_deadlines(
         limit_at=limits.exit_began_at + min(exit_work_s, limits.finish_s) / 2,
         close_at=min(finish_at, limits.exit_began_at + exit_work_s / 2),
         interrupt_at=min(
-            max(finish_at, late_work_ends_at), limits.exit_began_at + exit_work_s, save_at
+            max(finish_at, late_work_ends_at), limits.exit_began_at + exit_wait_s, save_at
         ),
         save_at=save_at,
         cancel_at=min(work_ended_at + OWN_END_S, last_at),
@@ -99,6 +102,17 @@ def stop_deadlines(
         # A process that wakes up after its lease must still close its connections.
         cut_at=max(last_at, cancelled_at + limits.clean_up_min_s),
     )
+
+
+def is_late_block(limits: StopLimits, began_at: float) -> bool:
+    """Whether a block began in the second half of an exit's time for work.
+
+    Running work may begin one then, because a refusal could leave half of a change. A cancellation
+    inside the block could do the same, so the exit waits longer for it. A block that begins in that
+    extra time does not count, or a loop of blocks would always use it up.
+    """
+    exit_work_s = limits.exit_s * EXIT_SHARE
+    return exit_work_s / 2 <= began_at - limits.exit_began_at < exit_work_s
 
 
 def unhealthy_deadlines(

@@ -24,6 +24,7 @@ _log: Final = logging.getLogger("shard_coordinator.leaving")
 _OVERTIME_S: Final = 120.0
 # Without that limit, uses of stored state end by then, so that saves precede Docker's kill at 10 s.
 _SPARED_S: Final = 8.0
+_LATE_BLOCKS_S: Final = 27.0  # likewise for late blocks, and the kill of Kubernetes at 30 s
 _HUNG_CHECK_S: Final = 0.5  # a stop hangs without an event
 # The coordinator's head start. Shards that it asks for are unserved only during their own stop.
 _HEAD_START_S: Final = 0.5
@@ -91,7 +92,8 @@ class GracefulShutdown:
 
     async def _stop_shards(self, began_at: float, *, expects_handoffs: bool) -> None:
         runner, calm_s = self._components.runner, self._timeout_s * _HURRY_SHARE
-        runner.waits.begin_exit(began_at, self._timeout_s)
+        late_blocks_s = _LATE_BLOCKS_S if self._overtime_s else 0.0
+        runner.waits.begin_exit(began_at, self._timeout_s, late_blocks_s)
         sparing_ends = Alarm(runner.stop_sparing)
         sparing_ends.set(_SPARED_S if self._overtime_s else NEVER)
         try:
