@@ -56,6 +56,7 @@ if _typing.TYPE_CHECKING:
     from shard_coordinator.ownership.shard import Shard
     from shard_coordinator.routing.asks import AskResults
     from shard_coordinator.routing.batches import BatchResult
+    from shard_coordinator.routing.interceptors import Call
     from shard_coordinator.routing.methods import Method
     from shard_coordinator.routing.router import Router
     from shard_coordinator.routing.table import Owner
@@ -69,6 +70,7 @@ __all__ = [
     "BadAnswer",
     "BadFile",
     "BatchResult",
+    "Call",
     "CallFailed",
     "CallRefused",
     "Conflict",
@@ -122,6 +124,7 @@ _MODULES = {
     "Health": "executor.health.report",
     "LeaseState": "ownership.lease",
     "LoadRecorder": "ownership.load",
+    "Call": "routing.interceptors",
     "Method": "routing.methods",
     "Operator": "admin.operator",
     "Owner": "routing.table",

@@ -27,7 +27,7 @@ _CONTROLS: Final = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f]")
 TICKETS_MAX: Final = 4  # of one router; a node or an owner may still be at an earlier key
 
 
-class Ask(Struct, array_like=True, tag=0, gc=False):
+class Ask(Struct, array_like=True, tag=0, gc=False, omit_defaults=True):
     """A call."""
 
     number: int
@@ -37,6 +37,8 @@ class Ask(Struct, array_like=True, tag=0, gc=False):
     left_s: Annotated[float, Meta(ge=0)]  # until the caller gives up
     may_be_arriving: bool  # whether the owner should wait a moment for a shard that it lacks
     chain: tuple[float, int, int] | None  # see `ownership.chains`
+    metadata: bytes = b""  # see `call_texts`; 0.21.0 ignores both
+    trace: bytes = b""
 
 
 class Drop(Struct, array_like=True, tag=1, gc=False):

@@ -30,6 +30,7 @@ from shard_coordinator.ownership.work import note_step, open_work
 from shard_coordinator.routing.attempts import Attempts, Routes
 from shard_coordinator.routing.call_keys import CallKeys
 from shard_coordinator.routing.call_links import CallLink, CallLinks
+from shard_coordinator.routing.interceptors import CallerInterceptors, CallerScope
 from shard_coordinator.routing.lanes import Lane, has_room, send_more
 from shard_coordinator.routing.methods import Method, decoders_of, read_answer
 from shard_coordinator.routing.table import Owner
@@ -68,6 +69,13 @@ class _Group:
     wakes_at: int = 0  # the `open_count` for which the waiter waits
 
 
+@dataclass(slots=True)
+class _Returned:
+    """A response that was decoded for the call's interceptors."""
+
+    value: Any
+
+
 @dataclass(slots=True, eq=False)
 class _Call:
     """One call. To `LinkRepair`, it is a channel."""
@@ -82,7 +90,8 @@ class _Call:
     attempts: Attempts | None = None
     rejection: errors.Misdirected | None = None  # the last one, from `owner`
     search: asyncio.Task[None] | None = None
-    outcome: Answer | Exception | None = None
+    scope: CallerScope | None = None  # until its interceptors have ended
+    outcome: Answer | _Returned | Exception | None = None
 
     def enter(self, link: CallLink, owner: Owner, left_s: float, *, may_flush: bool) -> None:
         """Put the call into an open link."""
@@ -108,9 +117,19 @@ class _Call:
             lane.open_count -= 1
             lane.open_bytes -= len(self.frame.value)
         self.frame.value = b""
+        if self.scope is not None:
+            self._end_scope(self.scope)
         waiter = group.waiter
         if group.open_count <= group.wakes_at and waiter is not None and not waiter.done():
             waiter.set_result(None)
+
+    def _end_scope(self, scope: CallerScope) -> None:
+        """The interceptors end with their own call, and not with the last one of a batch."""
+        self.scope, self.frame.metadata, self.frame.trace = None, b"", b""
+        try:
+            self.outcome = _Returned(scope.end_with(self.result))
+        except Exception as error:  # noqa: BLE001 - the caller gets it
+            self.outcome = error
 
     def retry(self, cause: str) -> None:
         self.link, self.is_sent, self.rejection = None, False, errors.Misdirected(cause)
@@ -147,6 +166,8 @@ class _Call:
         outcome, self.outcome = self.outcome, _TAKEN  # a traceback must not refer to its own error
         if isinstance(outcome, Answer):
             return read_answer(self.group.method, self.key, outcome)
+        if isinstance(outcome, _Returned):
+            return outcome.value
         try:
             raise outcome or _TAKEN
         finally:
@@ -181,7 +202,10 @@ class _CallAddresses:
 class Asker:
     """One router's calls and links. Create it in a context that belongs to no shard."""
 
-    def __init__(self, routes: Routes, router: Table, keys: CallKeys) -> None:
+    def __init__(
+        self, routes: Routes, router: Table, keys: CallKeys, interceptors: CallerInterceptors
+    ) -> None:
+        self._interceptors: Final = interceptors
         self._routes: Final = routes
         self._table: Final = routes.table
         self._clock: Final = routes.clock
@@ -220,7 +244,7 @@ class Asker:
         def begin(key: K, request: Q, lane: Lane | None) -> None:
             try:
                 calls[key] = call = self._begin(group, key, request, left_s, may_flush=False)
-            except (TypeError, ValueError) as error:  # other keys may have been sent already
+            except Exception as error:  # noqa: BLE001 - other keys may have been sent already
                 results.errors[key] = error
             else:
                 if lane is not None:
@@ -281,6 +305,9 @@ class Asker:
             note_step()  # of a request that has made these calls
         if group.open_count:
             for call in group.calls:
+                if (scope := call.scope) is not None:
+                    call.scope = None
+                    scope.abandon()
                 call.give_up("its caller was cancelled")
         group.calls.clear()  # they refer to the group
 
@@ -298,6 +325,9 @@ class Asker:
             raise ValueError(f"the key {key[:64]!r}... is too long")
         value = encode_value(request)
         call = _Call(group, key, Ask(0, group.method.name, key, value, 0.0, True, None))
+        if self._interceptors.are_used:
+            scope = call.scope = self._interceptors.begin(key, group.method, request)
+            call.frame.metadata, call.frame.trace = scope.metadata, scope.trace
         group.calls.append(call)
         group.open_count += 1
         group.open_bytes += len(value)
@@ -379,6 +409,7 @@ class Asker:
     async def _tick(self) -> None:
         while True:
             await asyncio.sleep(TICK_S)
+            self._interceptors.find_tracers()
             self._links.look_for_pause()
             self._links.health.tick()
             self._repair.tick("", is_member=True, is_cut_off=False)

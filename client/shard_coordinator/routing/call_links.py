@@ -125,8 +125,10 @@ class CallLink(BaseLink):
             while queue and size < frames.FLUSH_BYTES:
                 if (call := calls.get(queue.popleft())) is not None:
                     call.is_sent = True
-                    batch.append(call.frame)
-                    size += frames.FRAME_BYTES + len(call.frame.value)
+                    batch.append(frame := call.frame)
+                    size += frames.FRAME_BYTES + len(frame.value)
+                    if frame.metadata or frame.trace:
+                        size += len(frame.metadata) + len(frame.trace)
             wire.write(frames.encode(batch))
 
     def receive(self, batch: bytes) -> bool:

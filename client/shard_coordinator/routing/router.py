@@ -40,6 +40,7 @@ from shard_coordinator.routing.attempts import (
 )
 from shard_coordinator.routing.batches import BATCH_SIZE, BatchCall, BatchResult
 from shard_coordinator.routing.call_keys import CallKeys
+from shard_coordinator.routing.interceptors import CallerInterceptors, Interceptor, checked
 from shard_coordinator.routing.lookups import LookupBatcher
 from shard_coordinator.routing.methods import Method
 from shard_coordinator.routing.missing_keys import MissingKeys
@@ -87,6 +88,8 @@ class Router:
             and `is_stale` is true until a node confirms it.
         fallback_fleet: Executor addresses by name, identical for all routers. Keys missing from the
             table are routed over this fleet by static hashing; see `shard_for`.
+        interceptors: Functions that take a `Call`, and return a context manager, inside which that
+            call is made. The first is the outermost. They may fill `metadata`, and must not block.
         **access: `token`, `token_file` and `tls`; see `Access`.
 
     """
@@ -99,6 +102,7 @@ class Router:
         on_change: Callable[[], object] | None = None,
         table_file: str | os.PathLike[str] | None = None,
         fallback_fleet: Mapping[str, str] | None = None,
+        interceptors: Sequence[Interceptor] = (),
         transport: Transport | None = None,
         rng: random.Random | None = None,
         clock: Callable[[], float] = lease_now_s,
@@ -106,12 +110,14 @@ class Router:
     ) -> None:
         self._namespace: Final = namespace
         self._clock: Final = clock
+        self._context = shared_context()
         self._rng: Final = rng or new_rng()
         self._connection: Final = Connection(
             endpoints, transport=transport, rng=self._rng, monotonic=clock, **access
         )
         self._lookups: Final = LookupBatcher(self._connection, namespace, clock)
         self._call_keys: Final = CallKeys(self._connection, namespace, self._rng)
+        self._interceptors: Final = checked(interceptors)
         self._asker: Asker | None = None  # from the first call on
         self._table: Final = RoutingTable(fallback_fleet)
         self._missing: Final = MissingKeys(self._table, self._look_up_many)
@@ -156,6 +162,7 @@ class Router:
         )
 
     async def __aenter__(self) -> Self:
+        self._context = shared_context()  # that of the first call would belong to one caller
         if self._file is not None:
             await self._restore(self._file)
             self._saving = asyncio.create_task(self._save(self._file))
@@ -271,7 +278,8 @@ class Router:
     def _new_asker(self) -> Asker:
         if self._task is None or self._task.done() or self._task.cancelling():
             raise RuntimeError("a router makes calls only inside its `async with` block")
-        self._asker = shared_context().run(Asker, self._routes, self, self._call_keys)
+        interceptors = CallerInterceptors(self._namespace, self._interceptors)
+        self._asker = self._context.run(Asker, self._routes, self, self._call_keys, interceptors)
         return self._asker
 
     async def call[T](
@@ -477,7 +485,7 @@ class Router:
 
     def _start_refresh(self) -> asyncio.Task[None]:
         if self._refresh is None or self._refresh.done():
-            self._refresh = asyncio.create_task(self._refresh_once(), context=shared_context())
+            self._refresh = asyncio.create_task(self._refresh_once(), context=self._context.copy())
         return self._refresh
 
     async def _run(self) -> None:

@@ -7,6 +7,7 @@ repeat it. For the same reason no error of the kit crosses as it is, except `Out
 
 import asyncio
 import logging
+import traceback
 from typing import Final
 
 from shard_coordinator import errors
@@ -21,6 +22,9 @@ from shard_coordinator.routing.receipts import LOG_INTERVAL_S
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 
+_OF_A_STOP: Final = errors.Misdirected, errors.FencedOut, errors.LeaseLost
+_OF_A_STOP_OR_SAVE: Final = (*_OF_A_STOP, errors.OutcomeUnknown)
+
 
 class Failures:
     """Answers and logs the failed calls of one executor."""
@@ -30,17 +34,28 @@ class Failures:
 
     def answer(self, call: Incoming, served: Served, error: Exception) -> None:
         """Answer a call for which a handler or a store has raised the error."""
+        is_crash = False
         if call.phase is Phase.BEGUN:
             outcome = Outcome.UNKNOWN if is_undecided(error) else Outcome.FAILED
+            # Stores and stops report their own failures.
+            is_crash = not (call.has_failed_save or isinstance(error, _OF_A_STOP_OR_SAVE))
             call.fail(outcome, text_of(error))
-        elif isinstance(error, errors.Misdirected | errors.FencedOut | errors.LeaseLost):
+        elif isinstance(error, _OF_A_STOP):
             call.fail(Outcome.REJECTED, str(error))
             return
         else:
             call.fail(Outcome.NO_STATE, text_of(error))
-        name = served.method.name
-        if self._log_throttle.allows(lease_now_s(), name):
-            _log.warning("call_failed method=%s shard=%r", name, call.frame.key, exc_info=error)
+        if is_crash and call.trace is not None:
+            call.trace.note_crash(error)
+        name, level = served.method.name, logging.ERROR if is_crash else logging.WARNING
+        if self._log_throttle.allows(lease_now_s(), (name, _origin(error) if is_crash else None)):
+            _log.log(level, "call_failed method=%s shard=%r", name, call.frame.key, exc_info=error)
+
+
+def _origin(error: Exception) -> tuple[str, str, int]:
+    """Return the error's kind and the line that has raised it, so that one bug hides no other."""
+    *_, (frame, line) = traceback.walk_tb(error.__traceback__)
+    return type(error).__name__, frame.f_code.co_filename, line
 
 
 def answer_without_result(call: Incoming) -> None:

@@ -44,14 +44,10 @@ class Handlers:
             else:
                 handle = partial(handler, shard, call.request)
                 value = await self._call_in_thread(shard, handle, call.turn)
-        except served.method.raises as error:
-            if isinstance(error, errors.ShardCoordinatorError):
+        except BaseException as error:
+            if (result := result_of_error(call, served, error)) is None:
                 raise
-            return Outcome.RAISED, encode_value(describe_error(error))
-        except (SystemExit, asyncio.CancelledError) as error:  # the first would end the event loop
-            if is_cancelling():
-                raise
-            raise RuntimeError(f"{type(error).__name__} in a handler: {error}") from error
+            return result
         return Outcome.RETURNED, encode_value(value)
 
     def _with_inputs(self, served: Served, shard: Shard, stored: Any) -> Callable[..., Any]:
@@ -69,3 +65,17 @@ class Handlers:
         finally:
             turn.end()  # a call that waits for its save needs no thread
         return await value if inspect.isawaitable(value) else value
+
+
+def result_of_error(call: Incoming, served: Served, error: BaseException) -> Result | None:
+    """Return the result of a handler that has raised a declared error, or else None."""
+    if isinstance(error, SystemExit | asyncio.CancelledError) and not is_cancelling():
+        # The first would end the event loop.
+        raise RuntimeError(f"{type(error).__name__} in a handler: {error}") from error
+    if isinstance(error, errors.ShardCoordinatorError) or not isinstance(
+        error, served.method.raises
+    ):
+        return None
+    if call.keeps_raised:
+        call.raised = error
+    return Outcome.RAISED, encode_value(describe_error(error))

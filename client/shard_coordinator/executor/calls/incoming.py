@@ -2,6 +2,7 @@
 
 import asyncio
 import enum
+from collections.abc import Awaitable
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -22,6 +23,19 @@ class Answering(Protocol):
         """Send the call's only answer."""
 
 
+class Trace(Protocol):
+    """What the stages tell the tracers about a call."""
+
+    def note_outcome(self, outcome: Outcome) -> None:
+        """Record an answer, also if its caller has left."""
+
+    def note_crash(self, error: Exception) -> None:
+        """Record an error of the handler that its method does not declare."""
+
+    async def saving(self, saved: Awaitable[None]) -> None:
+        """Wait for a save inside a span."""
+
+
 class Phase(enum.Enum):
     """How far a call has come."""
 
@@ -40,11 +54,17 @@ class Incoming(Struct, eq=False):
     timer: asyncio.TimerHandle | None = None  # if it has had to wait before it began
     request: object = None  # once it is decoded
     turn: Turn | None = None  # for a plain handler
+    trace: Trace | None = None
+    has_failed_save: bool = False
+    keeps_raised: bool = False  # for its interceptors
+    raised: Exception | None = None  # a declared error
     is_over: bool = False
     """Whether it was answered or dropped. Its handler must not begin then."""
 
     def answer(self, outcome: Outcome, value: bytes) -> None:
         """Answer the call, unless it is over."""
+        if self.trace is not None:
+            self.trace.note_outcome(outcome)
         if not self.is_over:
             self.is_over = True
             self._link.answer(self.frame.number, outcome, value)

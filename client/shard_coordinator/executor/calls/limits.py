@@ -43,7 +43,7 @@ class CallLimits:
 
     def add(self, served: Served, frame: Ask) -> None:
         """Count a call."""
-        key, size = frame.key, len(frame.value)
+        key, size = frame.key, len(frame.value) + len(frame.metadata) + len(frame.trace)
         served.count += 1
         served.counts[key] = served.counts.get(key, 0) + 1
         self._held_bytes += size
@@ -51,7 +51,7 @@ class CallLimits:
 
     def remove(self, served: Served, frame: Ask) -> None:
         """Undo `add`."""
-        key, size = frame.key, len(frame.value)
+        key, size = frame.key, len(frame.value) + len(frame.metadata) + len(frame.trace)
         served.count -= 1
         if count := served.counts.pop(key) - 1:
             served.counts[key] = count

@@ -84,6 +84,7 @@ class CallPort(LinkServer):
         """Close the links of routers that have vanished, or have lost the right to call."""
         while True:
             await asyncio.sleep(TICK_S)
+            self._stages.tracers.find()
             self._health.tick()
             links = (link for link in self._links if isinstance(link, OwnerLink))
             expired = {link for link in links if not (link.has_ticket or link.channels)}

@@ -42,8 +42,14 @@ class Saves:
                 return result
             try:
                 is_success = result[0] is Outcome.RETURNED
-                await stores.wait(is_success=is_success, read_timeout_s=call.frame.left_s)
+                saved = stores.wait(is_success=is_success, read_timeout_s=call.frame.left_s)
+                await (
+                    saved
+                    if call.trace is None or served.method.read_only
+                    else call.trace.saving(saved)
+                )
             except Exception as error:
+                call.has_failed_save = True
                 is_unknown = isinstance(error, errors.OutcomeUnknown)
                 text = f"the handler has run, but its save has not succeeded: {text_of(error)}"
                 call.fail(Outcome.UNKNOWN if is_unknown else Outcome.NOT_SAVED, text)

@@ -11,13 +11,17 @@ from shard_coordinator.executor.calls.decoding import decode
 from shard_coordinator.executor.calls.failures import Failures, answer_without_result
 from shard_coordinator.executor.calls.handlers import Handlers
 from shard_coordinator.executor.calls.incoming import Incoming, Result
+from shard_coordinator.executor.calls.intercepting import intercepted
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.calls.saves import Saves
+from shard_coordinator.executor.calls.traces import CallTrace
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.states import ShardStates
 from shard_coordinator.ownership.load import HANDLES_MAX, LoadRecorder
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.interceptors import OwnerInterceptor
 from shard_coordinator.routing.receipts import Receiver
+from shard_coordinator.routing.tracing.tracers import Tracers
 
 type _Steps = Coroutine[Any, Any, Result]
 
@@ -32,9 +36,13 @@ class Stages:
         receiver: Receiver,
         states: ShardStates[Any] | None,
         recorder: LoadRecorder | None,
+        *,
+        namespace: str,
+        interceptors: tuple[OwnerInterceptor, ...],
     ) -> None:
         self._admission: Final = Admission(served, runner, receiver, states)
         self._handlers: Final = Handlers(states, recorder)
+        self._handle: Final = intercepted(interceptors, self._handlers.handle)
         self._saves: Final = Saves(states, runner.participants)
         self._failures: Final = Failures()
         self._recorder: Final = recorder
@@ -43,19 +51,25 @@ class Stages:
         self._pacer: Final = runner.pacer
         self._context: Final = shared_context()
         self._context.run(self._pacer.claim_context)
+        self._namespace: Final = namespace
+        self.tracers: Final = Tracers()
 
     def begin(self, call: Incoming) -> None:
         """Refuse the call, or run it. A handler that never waits has ended when this returns."""
         if (served := self._admission.accept(call)) is None:
             return
-        run, context = self._run(call, served), self._context.copy()
-        task = asyncio.Task(run, loop=self._loop, context=context, eager_start=True)
+        if self.tracers.libraries:
+            trace = CallTrace(self.tracers, self._namespace, call, served)
+            run = trace.run(self._run, call, served)
+        else:
+            run = self._run(call, served)
+        task = asyncio.Task(run, loop=self._loop, context=self._context.copy(), eager_start=True)
         if not task.done():
             self._admission.follow(call, served, task)
 
     async def _run(self, call: Incoming, served: Served) -> None:
-        """Admit, decode, handle, save and answer. A stage that a call does not use is left out."""
-        admission, handle = self._admission, self._handlers.handle
+        """Admit, decode, intercept, handle, save and answer. An unused stage is left out."""
+        admission, handle = self._admission, self._handle
         try:
             shard = admission.at_once(call, served) or await admission.wait(call, served)
             if shard is None or not decode(call, served):
