@@ -321,7 +321,7 @@ class Saver:
 
     def differs(self, entry: Entry) -> bool:
         """Whether the value of a loaded entry may have a change that is not saved."""
-        if entry in self.unsaved:
+        if entry in self.unsaved or (entry.notes is not None and entry.notes.unsaved):
             return True
         try:
             return entry.run.charges.call(Entry.snapshot, entry) != entry.saved
@@ -354,7 +354,7 @@ class Saver:
         if not entry.needs_write(snapshot, is_awaited=bool(callers)):
             entry.set_error(None)
             self._mark_saved(entry)
-        elif snapshot != entry.pending:
+        elif snapshot != entry.pending or entry.has_unqueued_notes:
             is_queued = entry.pending is not None
             entry.queue(snapshot)
             now = self._loop.time()

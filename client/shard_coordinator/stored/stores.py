@@ -20,6 +20,7 @@ from shard_coordinator.stored.backends import Backend, Limits
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.call_answers import CallAnswer
 from shard_coordinator.stored.database.marks import Marks
+from shard_coordinator.stored.database.note_tables import note_schemas
 from shard_coordinator.stored.database.shared_tables import TableUser
 from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.database.table import schema
@@ -30,6 +31,8 @@ from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.held_values import Held, holding
 from shard_coordinator.stored.key_shard import KeyShard
+from shard_coordinator.stored.once.bodies import Bodies, Protect
+from shard_coordinator.stored.once.store_notes import StoreNotes
 from shard_coordinator.stored.reports import StoreReports, store_reports
 from shard_coordinator.stored.request_keys import request_keys, saving_held_values
 from shard_coordinator.stored.uses import KeyUse
@@ -458,6 +461,9 @@ class SqlStore[Value = Any](Stored[Value]):
         keep_unknown: With `type`: whether a write keeps the row's fields that the type lacks.
         encode: In place of `type`: `encode(value)` returns bytes or a JSON value to store.
         decode: `decode(data)` makes a value from what is stored.
+        protect: How the messages and answers of methods with `once` are stored. By default they
+            pass through `encode` and `decode` as a dict. If those take only your own type, give two
+            functions from bytes to bytes, as in `(encrypt, decrypt)`, or False for neither.
         table: The table's name. Each store of a namespace needs its own.
         **limits: `respond_before_save`, `show_unsaved`, `save_within_s`, `idle_s`, `max_keys`,
             `max_bytes` and `timeout_s`; see `Stored`.
@@ -474,6 +480,7 @@ class SqlStore[Value = Any](Stored[Value]):
         keep_unknown: bool = ...,
         encode: Callable[[Any], Any] | None = ...,
         decode: Callable[[Any], Any] | None = ...,
+        protect: Protect = ...,
         table: str = ...,
         **limits: Unpack[LimitOptions],
     ) -> None: ...
@@ -488,6 +495,7 @@ class SqlStore[Value = Any](Stored[Value]):
         keep_unknown: bool = ...,
         encode: Callable[[Any], Any] | None = ...,
         decode: Callable[[Any], Any] | None = ...,
+        protect: Protect = ...,
         table: str = ...,
         **limits: Unpack[LimitOptions],
     ) -> None: ...
@@ -501,15 +509,22 @@ class SqlStore[Value = Any](Stored[Value]):
         keep_unknown: bool = True,
         encode: Callable[[Any], Any] | None = None,
         decode: Callable[[Any], Any] | None = None,
+        protect: Protect = True,
         table: str = "shard_state",
         **limits: Unpack[LimitOptions],
     ) -> None:
         database = find_database(url)
         self.schema: Final = schema(database, table).strip()
         """The statement that creates the table."""
+        self.once_schemas: Final = list(note_schemas(database.kind).values())
+        """The statements that create the two tables for `once` and `send`."""
         self._table_user = TableUser(database.identity, table)
         _require_functions(encode=encode, decode=decode)
         codec, new_value = codec_and_default(
             default, type, encode, decode, keep_unknown=keep_unknown
         )
-        self._configure(lambda: SqlBackend(database, table, codec, new_value, self._limits), limits)
+        self._notes: Final = StoreNotes(database, table, Bodies(encode, decode, protect))
+        self._configure(
+            lambda: SqlBackend(database, table, codec, new_value, self._limits, notes=self._notes),
+            limits,
+        )

@@ -20,13 +20,14 @@ import ssl
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 import msgspec
 
 from shard_coordinator._support.secret_values import HiddenFrames
 from shard_coordinator.stored.database.checkpoints import Checkpoints
 from shard_coordinator.stored.database.primary import connect_to_primary
+from shard_coordinator.stored.database.statements import Statement
 from shard_coordinator.stored.database.urls import Database, mysql_tls
 from shard_coordinator.stored.database.write_turns import (
     ATTEMPT_S,
@@ -38,6 +39,7 @@ from shard_coordinator.stored.database.write_turns import (
 CONNECT_S: Final = 5
 LOCK_WAIT_S: Final = 1  # on a server, for the few locks that a statement cannot skip
 _STALLED_S: Final = 2 * LOCK_WAIT_S
+_SQLITE_OTHER_ARGUMENTS: Final = 16  # that a statement may have beside its rows
 _PROGRAM_ID: Final = secrets.token_hex(6)  # process IDs repeat on other machines
 _POSTGRESQL_DEFAULTS: Final = {
     "connect_timeout": CONNECT_S,
@@ -97,11 +99,10 @@ class DeniedError(RefusedError):
     """A statement did nothing, because of a privilege, column or partition that all rows need."""
 
 
-class Rows(NamedTuple):
-    """A table expression that gives rows of arguments the name `w`."""
-
-    sql: str
-    arguments: Sequence[object]
+def require_primary(is_read_only: Any) -> None:
+    """Raise if `Connection.is_read_only` was true, because what was read may be out of date."""
+    if int(is_read_only):
+        raise ConnectionError("the database is read-only, as a standby or a former primary is")
 
 
 class Connection(abc.ABC):
@@ -117,18 +118,43 @@ class Connection(abc.ABC):
     """A true condition that each write must have. It makes the commit wait for the disk."""
     unsafe_settings: tuple[str, ...] = ()
     """The server's settings that let a crash lose commits, and that a connection cannot change."""
+    integer = "BIGINT"
+    """The type for a `CAST`."""
+    is_written = "1 = 1"
+    """In `execute_together`, whether the first has written the row of `w.ns` and `w.owner`."""
+    can_execute_together = True
 
     @abc.abstractmethod
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
         """Return the number of changed rows."""
 
     @abc.abstractmethod
+    def execute_together(self, first: Statement, expected: int, rest: Sequence[Statement]) -> int:
+        """Commit the statements as one, and return the number of rows that the first has changed.
+
+        The others act only on behalf of those rows. Where they cannot tell which these are, nothing
+        is changed unless the number is as expected.
+        """
+
+    @abc.abstractmethod
+    def execute_returning(self, sql: str, arguments: Sequence[object] = ()) -> list[Any]:
+        """Return the rows that the statement gives."""
+
+    def query(self, columns: str, query: Statement) -> list[Any]:
+        """Return these columns of a query's rows, in any order."""
+        return self.select(columns, f"FROM ({query.sql}) q", query.arguments)
+
+    def is_among(self, column: str, texts: Sequence[str]) -> Statement:
+        """Return a condition that can use the column's index."""
+        return Statement(f"{column} IN ({', '.join('?' * len(texts))})", texts)
+
+    @abc.abstractmethod
     def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
         """Return the rows of `SELECT columns rest`. Numbers may come as their text."""
 
     @abc.abstractmethod
-    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
-        """Return the table expression for these rows."""
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Statement:
+        """Return a table expression that gives these rows the name `w`."""
 
     @abc.abstractmethod
     def close(self) -> None:
@@ -219,22 +245,38 @@ class _Sqlite(Connection):
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
         return int(self._run(sql, arguments, is_write=True).rowcount)
 
+    def execute_together(self, first: Statement, expected: int, rest: Sequence[Statement]) -> int:
+        self._run("BEGIN IMMEDIATE", is_write=True)
+        try:
+            if self._run(*first).rowcount != expected:
+                return 0
+            for statement in rest:
+                self._run(*statement)
+            self._run("COMMIT")
+        finally:
+            if self._connection.in_transaction:
+                self._run("ROLLBACK")
+        return expected
+
+    def execute_returning(self, sql: str, arguments: Sequence[object] = ()) -> list[Any]:
+        return list(self._run(sql, arguments, is_write=True).fetchall())
+
     def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
         # sqlite3 releases the GIL for each row, and a busy event loop keeps it for milliseconds.
         cursor = self._run(f"SELECT json_group_array(json_array({columns})) {rest}", arguments)
         return msgspec.json.decode(cursor.fetchall()[0][0], type=list)
 
-    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Statement:
         """With too many arguments, the rows go as one JSON text, which is slower."""
         arguments, width = _flatten(rows), len(columns)
-        # The limit is 999 before SQLite 3.32. A write has one argument besides its rows.
-        if len(arguments) >= self._connection.getlimit(self._sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER):
+        limit = self._connection.getlimit(self._sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER)
+        if len(arguments) + _SQLITE_OTHER_ARGUMENTS > limit:  # it is 999 before SQLite 3.32
             items = (f"json_extract(value, '$[{n}]') AS {name}" for n, name in enumerate(columns))
             text = msgspec.json.encode(list(itertools.batched(arguments, width, strict=True)))
-            return Rows(f"(SELECT {', '.join(items)} FROM json_each(?)) AS w", [text.decode()])  # noqa: S608 - constant names
+            return Statement(f"(SELECT {', '.join(items)} FROM json_each(?)) AS w", [text.decode()])  # noqa: S608 - constant names
         values = ", ".join([f"({', '.join('?' * width)})"] * len(rows))
         sql = f"(WITH v({', '.join(columns)}) AS (VALUES {values}) SELECT * FROM v) AS w"  # noqa: S608 - likewise
-        return Rows(sql, arguments)
+        return Statement(sql, arguments)
 
     def close(self) -> None:
         self._turns.close()
@@ -252,6 +294,7 @@ class _Postgresql(Connection):
     is_read_only = "(current_setting('transaction_read_only') = 'on')::int"
     lock_shared = "FOR SHARE SKIP LOCKED"
     lock_exclusive = "FOR UPDATE SKIP LOCKED"
+    is_written = "(w.ns, w.owner) IN (SELECT namespace, state_key FROM written)"
 
     def __init__(self, options: dict[str, Any], timeout_s: float, search_s: float) -> None:
         self._psycopg: Final = importlib.import_module("psycopg")
@@ -362,12 +405,27 @@ class _Postgresql(Connection):
     def execute(self, sql: str, arguments: Sequence[object] = ()) -> int:
         return self._run(sql, arguments).command_tuples or 0
 
+    def execute_together(self, first: Statement, expected: int, rest: Sequence[Statement]) -> int:  # noqa: ARG002 - `is_written` tells
+        others = "".join(f", n{place} AS ({one.sql})" for place, one in enumerate(rest))
+        return self.execute(
+            f"WITH written AS ({first.sql} RETURNING namespace, state_key){others}"
+            " SELECT FROM written",
+            [argument for one in (first, *rest) for argument in one.arguments],
+        )
+
+    def is_among(self, column: str, texts: Sequence[str]) -> Statement:
+        """One prepared statement serves any number of them."""
+        return Statement(f"{column} = ANY(?::text[])", [list(texts)])
+
     def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
-        result = self._run(f"SELECT {columns} {rest}", arguments)
+        return self.execute_returning(f"SELECT {columns} {rest}", arguments)
+
+    def execute_returning(self, sql: str, arguments: Sequence[object] = ()) -> list[Any]:
+        result = self._run(sql, arguments)
         fields = range(result.nfields)
         return [[result.get_value(row, one) for one in fields] for row in range(result.ntuples)]
 
-    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Statement:
         """The text does not depend on the number of rows, so one prepared statement serves all."""
         records = [dict(zip(columns, row, strict=True)) for row in rows]
         # Inside JSON, a large text would be escaped and parsed twice. It gets an array of its own.
@@ -379,7 +437,7 @@ class _Postgresql(Connection):
         )
         sources = f"json_to_recordset(?::json) AS ({types})" + ", unnest(?::text[])" * len(large)
         sql = f"ROWS FROM ({sources}) AS w({', '.join(small + large)})"
-        return Rows(sql, [msgspec.json.encode(records), *arrays])
+        return Statement(sql, [msgspec.json.encode(records), *arrays])
 
     def count_stalled(self) -> int:
         result = self._run(
@@ -424,6 +482,7 @@ def _tls_only(pymysql: Any) -> Any:
 
 class _Mysql(Connection):
     now = "@@timestamp"
+    integer = "SIGNED"
     # From MariaDB 12 on, `read_only` is a word such as ON or NO_LOCK, which counts as 0 in a test.
     is_read_only = "(CAST(@@read_only AS CHAR) NOT IN ('0', 'OFF') OR @@innodb_read_only)"
 
@@ -465,6 +524,7 @@ class _Mysql(Connection):
         )
         if flush not in _MYSQL_FLUSHES_AT_COMMIT:
             self.unsafe_settings += (f"innodb_flush_log_at_trx_commit={flush}",)
+        self.can_execute_together = "MariaDB" in version  # MySQL has no compound statements
         # Before MariaDB 10.6 and MySQL 8, a row that is locked outside cannot be skipped.
         if "MariaDB" in version or version.startswith("5."):
             self.lock_shared = "LOCK IN SHARE MODE /*M!100600 SKIP LOCKED */"
@@ -497,10 +557,24 @@ class _Mysql(Connection):
     def select(self, columns: str, rest: str, arguments: Sequence[object] = ()) -> list[Any]:
         return list(self._run(f"SELECT {columns} {rest}", arguments).fetchall())
 
-    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Rows:
+    def execute_together(self, first: Statement, expected: int, rest: Sequence[Statement]) -> int:
+        ((count,),) = self.execute_returning(
+            "BEGIN NOT ATOMIC DECLARE EXIT HANDLER FOR SQLEXCEPTION BEGIN ROLLBACK; RESIGNAL; END;"
+            f" START TRANSACTION; {first.sql}; IF ROW_COUNT() = {expected} THEN"
+            f" {''.join(f'{one.sql}; ' for one in rest)}COMMIT; SELECT {expected};"
+            " ELSE ROLLBACK; SELECT 0; END IF; END",
+            [argument for one in (first, *rest) for argument in one.arguments],
+        )
+        return int(count)
+
+    def execute_returning(self, sql: str, arguments: Sequence[object] = ()) -> list[Any]:
+        with self._run(sql, arguments) as cursor:  # its end reads a compound statement's status
+            return list(cursor.fetchall())
+
+    def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Statement:
         first = ", ".join(f"? AS {name}" for name in columns)
         others = f" UNION ALL SELECT {', '.join('?' * len(columns))}" * (len(rows) - 1)
-        return Rows(f"(SELECT {first}{others}) AS w", _flatten(rows))
+        return Statement(f"(SELECT {first}{others}) AS w", _flatten(rows))
 
     def count_stalled(self) -> int:
         ((count,),) = self.select(

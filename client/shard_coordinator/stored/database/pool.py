@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shard_coordinator._support.user_code.callbacks import CallbackThread
@@ -24,6 +24,17 @@ _log: Final = logging.getLogger("shard_coordinator.stored")
 _HUNG_MAX: Final = 16  # threads whose call has passed its deadline
 _STATEMENT_S_MIN: Final = 30.0  # the driver's and the server's own limit, behind the deadline
 _UNSAFE: Final = "a crash of the database or its machine can lose changes that were confirmed"
+
+
+async def once_more[T](call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call that failed quickly, because the server may have closed an idle connection."""
+    try:
+        return await call()
+    except TimeoutError, LockedError, RefusedError, StalledError:
+        raise
+    except Exception:  # noqa: BLE001, S110 - the second attempt raises it if it lasts
+        pass
+    return await call()
 
 
 class _Session:

@@ -1,4 +1,4 @@
-"""Combines the loads of a `SqlStore` into batches."""
+"""Combines the reads of a `SqlStore` into batches."""
 
 import asyncio
 import itertools
@@ -7,26 +7,27 @@ from typing import Final
 
 from shard_coordinator.stored.backends import BATCH_MAX, start_task
 from shard_coordinator.stored.database.databases import CharacterError, DeniedError, RefusedError
-from shard_coordinator.stored.database.table import Found, Read
+from shard_coordinator.stored.database.table import Read
 
 
-class ReadQueue:
+class ReadQueue[Q, R]:
     """Runs one batch of reads at a time, so that those which arrive meanwhile share the next."""
 
     def __init__(
         self,
-        read: Callable[[list[Read]], Awaitable[list[Found]]],
+        read: Callable[[list[Q]], Awaitable[list[R]]],
         *,
-        is_per_shard: bool = False,
+        group_of: Callable[[Q], object] | None = None,
     ) -> None:
+        """With `group_of`, only the reads of one group share a batch."""
         self._read: Final = read
-        self._is_per_shard: Final = is_per_shard
-        self._wanted: Final[dict[asyncio.Future[Found | Exception], Read]] = {}
+        self._group_of: Final = group_of
+        self._wanted: Final[dict[asyncio.Future[R | Exception], Q]] = {}
         self._task: asyncio.Task[None] | None = None
 
-    async def get(self, read: Read) -> Found:
+    async def get(self, read: Q) -> R:
         """Return what the next batch finds."""
-        outcome: asyncio.Future[Found | Exception] = asyncio.get_running_loop().create_future()
+        outcome: asyncio.Future[R | Exception] = asyncio.get_running_loop().create_future()
         self._wanted[outcome] = read
         if self._task is None or self._task.done():
             self._task = start_task(self._read_wanted)
@@ -41,16 +42,16 @@ class ReadQueue:
     async def _read_wanted(self) -> None:
         while self._wanted:
             batch = dict(itertools.islice(self._wanted.items(), BATCH_MAX))
-            if self._is_per_shard:
-                token = next(iter(batch.values())).token
-                batch = {outcome: read for outcome, read in batch.items() if read.token == token}
+            if (group_of := self._group_of) is not None:
+                group = group_of(next(iter(batch.values())))
+                batch = {one: read for one, read in batch.items() if group_of(read) == group}
             results = await self._read_apart(list(batch.values()))
             for outcome, result in zip(batch, results, strict=True):
                 self._wanted.pop(outcome, None)
                 if not outcome.done():
                     outcome.set_result(result)
 
-    async def _read_apart(self, reads: list[Read]) -> list[Found | Exception]:
+    async def _read_apart(self, reads: list[Q]) -> list[R | Exception]:
         """Halve a batch that the database refuses, until the keys that it means are alone."""
         try:
             return [*await self._read(reads)]
@@ -68,8 +69,8 @@ class ReadQueue:
             self._task.cancel()
 
 
-def _refused(read: Read, error: RefusedError) -> Exception:
-    if not isinstance(error, CharacterError):
+def _refused(read: object, error: RefusedError) -> Exception:
+    if not (isinstance(error, CharacterError) and isinstance(read, Read)):
         return error
     return ValueError(
         f"the database cannot hold key {read.key!r} of shard {read.token.key!r}: {error};"

@@ -9,6 +9,7 @@ from typing import Final
 from shard_coordinator.fencing.tokens import Token
 from shard_coordinator.stored.database.table import Found, Row, Write
 from shard_coordinator.stored.entries import DELETION, Entry
+from shard_coordinator.stored.notes import Note
 
 _EDITED_BY_HAND: Final = 0  # the epoch that the manual asks for
 _RANDOM_EPOCHS: Final = 2**52  # JSON keeps such numbers exact
@@ -26,6 +27,7 @@ class Receipt:
     shard_epoch: int = field(init=False)  # at the load
     first_sent_at: float = math.inf  # the `time.monotonic()` of the first write in doubt
     lost_version: int = 0  # the highest version that the database has confirmed and then lost
+    sent: tuple[bytes, tuple[Note, ...]] = (DELETION, ())  # the text and notes of the last write
 
     def __post_init__(self) -> None:
         self.loaded, self.shard_epoch = (self.seen, self.text_hash), self.epoch
@@ -62,6 +64,7 @@ class Receipt:
     def confirm(self, row: Row | None, text: bytes | None) -> None:
         """Record the row's present state."""
         self.seen, self.is_in_doubt, self.text_hash = row, False, hash(text)
+        self.sent = DELETION, ()
 
     def is_ahead_of(self, row: Row | None, text_hash: int) -> bool:
         """Whether this owner has already replaced that state of the row.
@@ -99,15 +102,20 @@ class Verdict(enum.Enum):
     CONFLICT = enum.auto()  # someone else has changed or deleted the row
 
 
-def next_write(entry: Entry, snapshot: bytes) -> Write:
-    """Return the next write on the way to this snapshot."""
+def next_write(entry: Entry, snapshot: bytes, notes: tuple[Note, ...] = ()) -> Write:
+    """Return the next write on the way to this snapshot and its notes."""
     receipt: Receipt = entry.receipt
-    if snapshot == DELETION and receipt.is_in_doubt and receipt.seen is None:
+    if receipt.is_in_doubt and (notes or receipt.sent[1]):
+        # The row cannot show which of several writes it has, and no note may be written twice.
+        snapshot, notes = receipt.sent
+    elif snapshot == DELETION and receipt.seen is None and (receipt.is_in_doubt or notes):
         # An insert may still be committing. Another insert waits for it, but a deletion would not.
-        snapshot = entry.saved or DELETION
+        # And notes need a row that their write changes, or no fence would guard them.
+        snapshot, notes = entry.saved or DELETION, ()
+    receipt.sent = snapshot, notes
     receipt.choose_epoch(is_own=entry.is_own)
     new = None if snapshot == DELETION else receipt.next_row
-    return Write(Token.of(entry.run.shard), entry.key, snapshot, receipt.seen, new)
+    return Write(Token.of(entry.run.shard), entry.key, snapshot, receipt.seen, new, notes)
 
 
 def judge(write: Write, found: Found | None, receipt: Receipt, *, any_written: bool) -> Verdict:
@@ -119,7 +127,7 @@ def judge(write: Write, found: Found | None, receipt: Receipt, *, any_written: b
         return Verdict.WRITTEN
     if found.fence > write.token.epoch:
         return Verdict.FENCED_OUT
-    if write.new is None and found.row is None:
+    if write.new is None and found.row is None and (receipt.is_in_doubt or not write.notes):
         return Verdict.WRITTEN
     if is_next_row and receipt.is_in_doubt:
         return Verdict.EARLIER_WRITE

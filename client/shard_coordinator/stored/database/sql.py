@@ -4,7 +4,7 @@ import asyncio
 import functools
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 from shard_coordinator._support.parsing.keys import is_valid_key
@@ -36,13 +36,16 @@ from shard_coordinator.stored.database.deletions import (
     try_record_deletion,
 )
 from shard_coordinator.stored.database.marks import Marks
-from shard_coordinator.stored.database.pool import Pool
+from shard_coordinator.stored.database.note_access import NoteAccess
+from shard_coordinator.stored.database.pool import Pool, once_more
 from shard_coordinator.stored.database.read_queue import ReadQueue
 from shard_coordinator.stored.database.receipts import Receipt, Verdict, judge, next_write
 from shard_coordinator.stored.database.refusals import Refusals
 from shard_coordinator.stored.database.table import Found, Read, Table, Write
 from shard_coordinator.stored.database.urls import Database
 from shard_coordinator.stored.entries import DELETION, Entry, Loaded, Unreadable
+from shard_coordinator.stored.notes import erases
+from shard_coordinator.stored.once.store_notes import StoreNotes
 
 _log: Final = logging.getLogger("shard_coordinator.stored")
 
@@ -67,6 +70,8 @@ class SqlBackend:
         codec: Codec,
         default: Callable[[], Any],
         limits: Limits,
+        *,
+        notes: StoreNotes,
     ) -> None:
         self.abilities: Final = Abilities(
             batch_max=BATCH_MAX,
@@ -78,7 +83,8 @@ class SqlBackend:
         )
         self._rows_per_update: Final = 2 if database.kind == "mysql" else 1  # as it counts them
         self._codec: Final = codec
-        self._default: Final = default
+        self.default: Final = default
+        """Returns the value of a key that has no row."""
         self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
         self._pool: Final = Pool(database, table, self._call_s)
         self._refusals: Final = Refusals()
@@ -89,7 +95,8 @@ class SqlBackend:
         # Each load goes as far as it must. A locked fence thus delays only its own shard's loads.
         self._plain_reads: Final = ReadQueue(self._read)
         self._first_reads: Final = ReadQueue(self._raise_and_read)
-        self._blocked_reads: Final = ReadQueue(self._raise_and_read, is_per_shard=True)
+        self._blocked_reads: Final = ReadQueue(self._raise_and_read, group_of=lambda one: one.token)
+        self.notes: Final = NoteAccess(self._run, notes)
         file = database.options["database"] if database.kind == "sqlite" else None
         self.marks: Final = Marks(self._run, self._plain_reads.get, file)
 
@@ -101,10 +108,11 @@ class SqlBackend:
         """End the threads, and close their connections."""
         for queue in (self._plain_reads, self._first_reads, self._blocked_reads):
             queue.close()
+        self.notes.close()
         self._pool.close()
 
     async def _run[T](self, call: Callable[[Table, float], T]) -> T:
-        return await _once_more(lambda: self._pool.run(call, self._call_s))
+        return await once_more(lambda: self._pool.run(call, self._call_s))
 
     def _may_arrive(self, key: str) -> bool:
         return time.monotonic() < self._may_arrive_until.get(key, 0.0)
@@ -128,12 +136,14 @@ class SqlBackend:
             if found.fence <= entry.run.shard.epoch:  # the shard has just got that epoch
                 return await self.load(entry)
             raise fenced_out(read.token, found.fence)
+        if read.token.namespace in self.notes.namespaces:
+            self.notes.store.note_use(entry.run.shard)
         return self._decode(entry.key, found)
 
     def _decode(self, key: str, found: Found) -> Loaded:
         receipt = Receipt(found.row, found.fence, text_hash=hash(found.text))
         if found.text is None:
-            value = self._default()
+            value = self.default()
         else:
             try:
                 value = self._codec.decode(found.text)
@@ -150,7 +160,17 @@ class SqlBackend:
             return Comparison.EDITED  # `decode` may have failed only for a while
         if new.seen == old.seen and new.text_hash == old.text_hash:
             return Comparison.SAME
-        return Comparison.BEHIND if old.is_ahead_of(new.seen, new.text_hash) else Comparison.EDITED
+        is_behind = old.is_ahead_of(new.seen, new.text_hash) and self._may_write_again(entry)
+        return Comparison.BEHIND if is_behind else Comparison.EDITED
+
+    def _may_write_again(self, entry: Entry) -> bool:
+        """Whether the value in memory may replace a row whose later writes the database has lost.
+
+        Their notes are lost too, and a debit must not return without its message. Nothing shows
+        which writes had notes, because the key may have been loaded again since. So where a store
+        has notes, each key goes back to its row.
+        """
+        return entry.run.shard.namespace not in self.notes.namespaces
 
     async def is_last_writer(self, namespace: str, shard: str, key: str) -> bool:
         """Whether the key's row was written under the latest epoch of that shard."""
@@ -162,11 +182,15 @@ class SqlBackend:
         return await self._run(lambda table, _: table.read(reads))
 
     async def _raise_and_read(self, reads: list[Read]) -> list[Found]:
+        marks = self.notes.marks_to_read(read.token.namespace for read in reads)
+
         def raise_and_read(table: Table, _deadline: float) -> list[Found]:
             table.raise_fences(read.token for read in reads)
-            return table.read(reads)
+            return table.read([*reads, *marks.values()])
 
-        return await self._run(raise_and_read)
+        found = await self._run(raise_and_read)
+        self.notes.record_marks(marks, found[len(reads) :])
+        return found[: len(reads)]
 
     # Writes
 
@@ -194,6 +218,8 @@ class SqlBackend:
             return await self._write_group(group)
         except RefusedError as error:
             if snapshot == DELETION:
+                if entry.receipt.sent[0] == DELETION:  # a later write must not repeat it
+                    entry.receipt.sent = entry.saved, ()
                 text = f"the database refuses to delete key {entry.key!r}: {error}"
                 return {entry: Refused(text)}
             if isinstance(error, DeniedError):  # the changes of all keys wait for its repair
@@ -205,6 +231,9 @@ class SqlBackend:
 
     async def _accepts_saved_value(self, entry: Entry) -> bool:
         """Write it with a space first, because a trigger may ignore an unchanged text."""
+        if entry.notes is not None:  # the row may have a later value, which notes depend on
+            entry.end_trial()
+            return False
         try:
             for suffix in (b" ", b""):
                 if not entry.saved or await self._write_group({entry: entry.saved + suffix}):
@@ -217,7 +246,7 @@ class SqlBackend:
     async def _write_group(self, group: dict[Entry, bytes]) -> dict[Entry, Exception]:
         errors: dict[Entry, Exception] = {}
         for _ in range(_WRITE_ROUNDS):
-            outcomes = await _once_more(functools.partial(self._write_once, group))
+            outcomes = await once_more(functools.partial(self._write_once, group))
             errors |= {entry: error for entry, error in outcomes.items() if error is not None}
             group = {entry: group[entry] for entry in group if entry not in outcomes}
             if not group:
@@ -253,8 +282,7 @@ class SqlBackend:
         return {e: changed_outside(e.key, e.run.shard.epoch) for e in entries if e.key in keys}
 
     async def _write_and_judge(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
-        writes = {entry: next_write(entry, snapshot) for entry, snapshot in group.items()}
-        is_final = {entry: write.text == group[entry] for entry, write in writes.items()}
+        writes, is_final = _next_writes(group)
         began_at = time.monotonic()
         count, rows = await self._send_encodable(writes)
         outcomes: dict[Entry, Exception | None] = {}
@@ -266,19 +294,21 @@ class SqlBackend:
                 case Verdict.WRITTEN:
                     unexplained -= self._least_count(write, receipt)
                     receipt.confirm(write.new, write.text)
+                    self._confirm_notes(entry, write)
                     self._refusals.record_write(entry, write, began_at)
                     if is_final[entry]:
                         outcomes[entry] = None
                 case Verdict.EARLIER_WRITE:
                     receipt.confirm(receipt.next_row, found.text if found else None)
-                case Verdict.ROW_BEHIND if found is not None:
+                    self._confirm_notes(entry, write)
+                case Verdict.ROW_BEHIND if found is not None and self._may_write_again(entry):
                     _log.warning("database_lost_writes key=%r hint=%r", entry.key, _WRITTEN_AGAIN)
                     receipt.rewind(found.row, hash(found.text))
                 case Verdict.FENCE_TOO_LOW:
                     low_fences.append(write.token)
                 case Verdict.FENCED_OUT:
                     outcomes[entry] = fenced_out(write.token, found.fence if found else 0)
-                case Verdict.CONFLICT:
+                case Verdict.CONFLICT | Verdict.ROW_BEHIND:
                     outcomes[entry] = changed_outside(entry.key, write.token.epoch)
                 case Verdict.BLOCKED:
                     outcomes[entry] = _blocked(entry)
@@ -287,7 +317,13 @@ class SqlBackend:
             self._doubt(rejected, began_at)
         if low_fences:
             await self._run(lambda table, _: table.raise_fences(low_fences))
-        return outcomes
+        return outcomes if count else _without_rolled_back(outcomes, writes)
+
+    def _confirm_notes(self, entry: Entry, write: Write) -> None:
+        """Record that the write, or an equal one before it, has taken effect."""
+        if write.notes and entry.notes is not None:
+            entry.notes.confirm(len(write.notes))
+            self.notes.store.note_saved(entry.run.shard, write.notes)
 
     def _least_count(self, write: Write, receipt: Receipt) -> int:
         """Return how much a row that has the write's value must have added to the row count."""
@@ -341,23 +377,32 @@ class SqlBackend:
             self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 
 
-async def _once_more[T](call: Callable[[], Awaitable[T]]) -> T:
-    """Repeat a call that failed quickly, because the server may have closed an idle connection."""
-    try:
-        return await call()
-    except TimeoutError, LockedError, RefusedError, StalledError:
-        raise
-    except Exception:  # noqa: BLE001, S110 - the second attempt raises it if it lasts
-        pass
-    return await call()
+def _next_writes(group: dict[Entry, bytes]) -> tuple[dict[Entry, Write], dict[Entry, bool]]:
+    """Return each key's next write, and whether that has its snapshot and all of that's notes."""
+    writes, is_final = dict[Entry, Write](), dict[Entry, bool]()
+    for entry, snapshot in group.items():
+        notes = () if entry.notes is None else entry.notes.pending(is_deletion=snapshot == DELETION)
+        write = writes[entry] = next_write(entry, snapshot, notes)
+        is_final[entry] = write.text == snapshot and len(write.notes) == len(notes)
+    return writes, is_final
+
+
+def _without_rolled_back(
+    outcomes: dict[Entry, Exception | None], writes: dict[Entry, Write]
+) -> dict[Entry, Exception | None]:
+    """A batch with notes can fail as a whole. If another verdict explains that, none was locked."""
+    others = {entry: one for entry, one in outcomes.items() if not isinstance(one, LockedError)}
+    is_explained = len(outcomes) - len(others) < len(writes)
+    return others if is_explained and any(one.notes for one in writes.values()) else outcomes
 
 
 def _statement_groups(snapshots: Sequence[tuple[Entry, bytes]]) -> list[dict[Entry, bytes]]:
-    """A deletion needs a statement of its own, as does a key that two shards hold."""
+    """A key needs a statement of its own if it is deleted or erased, or two shards hold it."""
     shared: dict[Entry, bytes] = {}
     alone, keys = [], set()
     for entry, snapshot in snapshots:
-        if snapshot == DELETION or entry.key in keys:
+        is_erased = entry.notes is not None and erases(entry.notes.unsaved)
+        if snapshot == DELETION or is_erased or entry.key in keys:
             alone.append({entry: snapshot})
         else:
             shared[entry] = snapshot

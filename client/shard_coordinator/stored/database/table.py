@@ -13,6 +13,7 @@ one of them delays no other.
 # ruff: noqa: S608 - the table's name is validated, and all data are arguments
 
 import contextlib
+import functools
 import time
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
@@ -24,9 +25,15 @@ from shard_coordinator.stored.database.databases import (
     Connection,
     LockedError,
     StalledError,
+    require_primary,
 )
 from shard_coordinator.stored.database.key_columns import NarrowKeys, require_exact_keys
+from shard_coordinator.stored.database.message_queries import MessageQueries
+from shard_coordinator.stored.database.note_tables import check_grants, note_schemas
+from shard_coordinator.stored.database.note_writes import NoteWrites
+from shard_coordinator.stored.database.statements import Statement
 from shard_coordinator.stored.database.urls import Database
+from shard_coordinator.stored.notes import Note
 
 _FENCE_COLUMNS: Final[Columns] = {"ns": str, "shard": str, "fence": int}
 _READ_COLUMNS: Final[Columns] = _FENCE_COLUMNS | {"name": str, "place": int}
@@ -73,6 +80,7 @@ class Write(NamedTuple):
     text: bytes  # empty for a deletion
     seen: Row | None
     new: Row | None  # its version is 1 exactly if `seen` is None
+    notes: tuple[Note, ...] = ()  # they are committed with it
 
 
 def schema(database: Database, name: str) -> str:
@@ -107,6 +115,25 @@ class Table:
         self.read([Read(_NOBODY, "")])
         key_columns = {name: "state_key", "shard_fence": "shard"}
         require_exact_keys(connection, database, key_columns, self._narrow_keys)
+
+    @functools.cached_property
+    def for_notes(self) -> Connection:
+        """The connection, once the tables for notes exist. Only a program with notes gets them."""
+        if not self._connection.can_execute_together:
+            raise TypeError("`once` and `send` need SQLite, PostgreSQL or MariaDB, and not MySQL")
+        for table, create in note_schemas(self._kind).items():
+            self._create(table, create)
+        return self._connection
+
+    @property
+    def messages(self) -> MessageQueries:
+        """The statements that deliver the messages to this table's keys."""
+        return MessageQueries(self.for_notes, self._kind, self._name)
+
+    def prepare_notes(self, marks: Iterable[Token]) -> None:
+        """Raise unless notes can be written, and then leave the marks; see `note_access.py`."""
+        check_grants(self.for_notes)
+        self.raise_fences(marks)
 
     def _create(self, table: str, create: str) -> None:
         # Look first, because the user may not be allowed to create tables. Look again after an
@@ -149,7 +176,8 @@ class Table:
     def probe(self, deadline: float) -> None:
         """Raise unless the table can be read and written."""
         self.read([Read(_NOBODY, "")])
-        self._upsert([Write(_NOBODY, "", b"null", None, Row(1, 0))], deadline)
+        write = Write(_NOBODY, "", b"null", None, Row(1, 0))
+        self._connection.execute(*self._upsert([write], deadline))
 
     def read(self, reads: Sequence[Read | Write]) -> list[Found]:
         """Read without locks."""
@@ -169,8 +197,7 @@ class Table:
         row = self._lookup(self._name, "s", self._row_of_w)
         rows = connection.select(columns, f"FROM {w.sql} {fence} {row}", w.arguments)
         is_read_only, now, *_ = rows[0]
-        if int(is_read_only):  # its data may be out of date
-            raise ConnectionError("the database is read-only, as a standby or a former primary is")
+        require_primary(is_read_only)
         self._clock_offset_s = float(now) - time.monotonic()
         return [_found(*row[3:]) for row in sorted(rows, key=lambda row: int(row[2]))]
 
@@ -219,29 +246,35 @@ class Table:
         )
 
     def write(self, writes: Sequence[Write], deadline: float) -> tuple[int, list[Found] | None]:
-        """Write values, or delete one key, in one statement.
+        """Write values, or delete one key, in one commit with their notes.
 
         Returns how many rows were changed. Unless all were, it also returns what it then finds.
         """
         self._require_no_stall()
-        count = 0
-        with contextlib.suppress(LockedError):
-            if writes[0].new is None:
-                count = self._delete(writes[0], deadline)
-            else:
-                count = self._upsert(writes, deadline)
-        expected = len(writes)
+        count, expected = 0, len(writes)
         if self._kind == "mysql":  # it counts an updated row twice
             expected += sum(None not in (write.seen, write.new) for write in writes)
+        is_deletion = writes[0].new is None
+        first = self._delete(writes[0], deadline) if is_deletion else self._upsert(writes, deadline)
+        if first is not None:
+            with contextlib.suppress(LockedError):
+                count = self._commit(first, expected, writes)
         return count, None if count == expected else self.read(writes)
 
-    def _upsert(self, writes: Sequence[Write], deadline: float) -> int:
+    def _commit(self, first: Statement, expected: int, writes: Sequence[Write]) -> int:
+        owned = [(one.token.namespace, one.key, one.notes) for one in writes if one.notes]
+        if not owned:
+            return self._connection.execute(*first)
+        rest = NoteWrites(self.for_notes, self._kind, self._name).statements(owned)
+        return self._connection.execute_together(first, expected, list(rest))
+
+    def _upsert(self, writes: Sequence[Write], deadline: float) -> Statement:
         connection, name = self._connection, self._name
         w = connection.rows(
             _WRITE_COLUMNS,
             [
                 (*_columns(token), key, text, *(new or ()), *(seen or (0, 0)))
-                for token, key, text, seen, new in writes
+                for token, key, text, seen, new, _ in writes
             ],
         )
         insert = (
@@ -272,15 +305,15 @@ class Table:
                 " version = excluded.version, epoch = excluded.epoch WHERE excluded.version > 1"
             )
         expires_at = deadline + self._clock_offset_s
-        return connection.execute(f"{insert} {rest}", [*w.arguments, expires_at])
+        return Statement(f"{insert} {rest}", [*w.arguments, expires_at])
 
-    def _delete(self, write: Write, deadline: float) -> int:
+    def _delete(self, write: Write, deadline: float) -> Statement | None:
         if write.seen is None:
-            return 0
+            return None
         connection, (namespace, shard, epoch) = self._connection, _columns(write.token)
         fence = "SELECT f.epoch FROM shard_fence f WHERE f.namespace = ? AND f.shard = ?"
         expires_at = deadline + self._clock_offset_s
-        return connection.execute(
+        return Statement(
             f"DELETE FROM {self._name} WHERE {connection.durable}"
             " AND namespace = ? AND state_key = ? AND version = ?"
             f" AND epoch = ? AND {connection.now} < ? AND ({fence} {connection.lock_shared}) = ?",

@@ -10,7 +10,8 @@ postgresql, mariadb, db = fencing.postgresql, fencing.mariadb, fencing.db
 @pytest.fixture
 def url(db):
     """The URL of `db` for a `SqlStore`, whose tables do not exist yet."""
-    db.execute("DROP TABLE IF EXISTS shard_state")
+    for table in ("shard_state", "shard_receipt", "shard_message"):
+        db.execute(f"DROP TABLE IF EXISTS {table}")
     db.execute("DROP TABLE shard_fence")
     if db.kind == "sqlite":
         return f"sqlite:///{db.login['database']}"
