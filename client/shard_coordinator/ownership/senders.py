@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Final
 
 from shard_coordinator._support.contexts import RunContext, current_run
+from shard_coordinator._support.user_code.exits import pass_exit_on
 from shard_coordinator.ownership.activity import ShardTaskScope
 from shard_coordinator.ownership.chains import awaiting_tasks, begin_user_code
 from shard_coordinator.ownership.requests import OwnedShard, Request
@@ -93,3 +94,4 @@ def _forget_orphan(task: asyncio.Task[object]) -> None:
     _orphans.discard(task)
     if not task.cancelled() and isinstance(error := task.result(), BaseException):
         _log.warning("request_failed_after_its_sender_stopped error=%r", error, exc_info=error)
+        pass_exit_on(error)

@@ -21,6 +21,7 @@ from typing import Any, Final
 from shard_coordinator import errors
 from shard_coordinator._support.parsing.keys import KEY_BYTES_MAX, Key, is_valid_key, key_text
 from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.exits import pass_exit_on
 from shard_coordinator.network import proxies
 from shard_coordinator.ownership.chains import awaiting_tasks
 from shard_coordinator.ownership.work import note_step
@@ -278,6 +279,7 @@ class BatchCall[K: Key, V]:
         except (Exception, SystemExit, asyncio.CancelledError) as error:
             if is_cancelling():
                 raise
+            pass_exit_on(error)
             self._record_unknown(address, batch, error, has_expired=limit.expired())
             return
         self._result.delivered.update(taken)

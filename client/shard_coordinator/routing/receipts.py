@@ -18,6 +18,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.parsing.keys import Key, as_list, key_text
 from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.exits import pass_exit_on
 from shard_coordinator._support.waiters import Waiters, wait_for_change
 from shard_coordinator.ownership.chains import awaiting_tasks, begin_user_code
 from shard_coordinator.ownership.requests import BATCH, Request
@@ -91,6 +92,7 @@ class Receiver:
             except (Exception, SystemExit, asyncio.CancelledError) as error:
                 if is_cancelling():
                     raise
+                pass_exit_on(error)
                 receipt.extend(self._failure(key, error))
             else:
                 receipt.append(key)

@@ -31,7 +31,6 @@ ERRORS = {
     "other": KeyError,
     "misdirected": errors.Misdirected,
     "timed_out": errors.TimedOut,
-    "exit": SystemExit,
 }
 
 work = Method[Work, str]("work", raises=(ClosedError,))

@@ -49,7 +49,7 @@ async def test_a_declared_error_is_found_although_each_side_has_its_own_module(f
     assert "ClosedError" in str(undeclared)
 
 
-@pytest.mark.parametrize("fail", ["other", "misdirected", "timed_out", "exit"])
+@pytest.mark.parametrize("fail", ["other", "misdirected", "timed_out"])
 async def test_any_other_error_of_a_handler_is_logged_and_never_repeats_it(fleet, fail, caplog):
     await fleet.add("a")
     assert type(await fleet.start("x", Work(fail=fail))) is CallFailed

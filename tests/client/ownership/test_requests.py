@@ -250,13 +250,6 @@ async def test_a_loop_is_refused_between_its_blocks_unless_it_handles_a_batch(
     assert ("work_interrupted_by_shard_stop" in caplog.text) is (outcome == "unknown")
 
 
-async def test_a_handler_of_a_batch_cannot_end_the_process(service):
-    async def handle(_shard):
-        raise SystemExit(1)
-
-    assert await service.send("receive", handle) == "unknown"
-
-
 @pytest.mark.parametrize("error", [ValueError("poison"), asyncio.CancelledError("poison")])
 async def test_an_operator_sees_the_error_of_a_batchs_handler(service, error):
     async def handle(_shard):

@@ -15,6 +15,7 @@ from shard_coordinator._support.frameworks.calls import call_with_own_state
 from shard_coordinator._support.frameworks.loaded import loaded_frameworks
 from shard_coordinator._support.tasks import is_cancelling
 from shard_coordinator._support.user_code import pacing
+from shard_coordinator._support.user_code.exits import pass_exit_on
 from shard_coordinator._support.user_code.thread_cpu import known_threads
 
 _log: Final = logging.getLogger("shard_coordinator.callbacks")
@@ -34,27 +35,30 @@ async def run_callback[**P, T](
     function: Callable[P, Awaitable[T] | T], *args: P.args, **kwargs: P.kwargs
 ) -> T:
     """Run a plain or async callback and return its result."""
+    with exit_as_error():
+        return await run_callback_raising_exit(function, *args, **kwargs)
+
+
+async def run_callback_raising_exit[**P, T](
+    function: Callable[P, Awaitable[T] | T], *args: P.args, **kwargs: P.kwargs
+) -> T:
+    """Like `run_callback`, for a caller that contains the `SystemExit` of async code."""
     if is_async(function):
         result = function(*args, **kwargs)
     else:
         context, call = contextvars.copy_context(), functools.partial(function, *args, **kwargs)
         with contextlib.closing(CallbackThread()) as thread:
             result = await thread.run(lambda: context.run(call_with_own_state, call))
-    if not inspect.isawaitable(result):
-        return result
-    with exit_as_error():
-        return await pacing.paced(result)
+    return await pacing.paced(result) if inspect.isawaitable(result) else result
 
 
 @contextlib.contextmanager
 def exit_as_error() -> Iterator[None]:
-    """Make `sys.exit()` in async user code an ordinary failure, as it is in a thread.
-
-    A `SystemExit` that left its task would end the event loop, and with it all heartbeats.
-    """
+    """Make `sys.exit()` in async user code an ordinary failure, and call `pass_exit_on`."""
     try:
         yield
     except SystemExit as error:
+        pass_exit_on(error)
         raise _failure_of(error) from error
 
 

@@ -9,6 +9,7 @@ from typing import Any, Final
 from shard_coordinator import errors
 from shard_coordinator._support.frameworks.calls import call_job
 from shard_coordinator._support.tasks import is_cancelling
+from shard_coordinator._support.user_code.exits import pass_exit_on
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
 from shard_coordinator.executor.calls.methods import Served
@@ -70,7 +71,7 @@ class Handlers:
 def result_of_error(call: Incoming, served: Served, error: BaseException) -> Result | None:
     """Return the result of a handler that has raised a declared error, or else None."""
     if isinstance(error, SystemExit | asyncio.CancelledError) and not is_cancelling():
-        # The first would end the event loop.
+        pass_exit_on(error)
         raise RuntimeError(f"{type(error).__name__} in a handler: {error}") from error
     if isinstance(error, errors.ShardCoordinatorError) or not isinstance(
         error, served.method.raises

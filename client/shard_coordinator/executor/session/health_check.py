@@ -20,7 +20,7 @@ from typing import Any, Final
 from shard_coordinator._support.contexts import on_pool_call
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.tasks import is_cancelling
-from shard_coordinator._support.user_code.callbacks import is_async, run_callback
+from shard_coordinator._support.user_code.callbacks import is_async, run_callback_raising_exit
 from shard_coordinator._support.user_code.error_text import error_text
 from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator._support.user_code.run_context import install_pool_hook
@@ -91,8 +91,8 @@ class _Call:
         on_pool_call.set(self._follow)
         function = self._function if is_async(self._function) else self._call_in_thread
         try:
-            result = await run_callback(function)
-        except (Exception, asyncio.CancelledError) as error:  # noqa: BLE001 - user code
+            result = await run_callback_raising_exit(function)
+        except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001 - user code
             if is_cancelling():
                 return asyncio.CancelledError()
             return error

@@ -57,7 +57,7 @@ def reported(fake):
         (lambda: asyncio.sleep(1000), TIMED_OUT),
         (Check(OSError("postgresql://app:pw@db is down")), "OSError: postgresql://***@db is down"),
         (Check(asyncio.CancelledError()), "CancelledError: "),
-        (Check(SystemExit(1)), "RuntimeError: SystemExit in a callback: 1"),
+        (Check(SystemExit(1)), "SystemExit: 1"),
     ],
 )
 async def test_heartbeats_report_the_result(fake, check, error):

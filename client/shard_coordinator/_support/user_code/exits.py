@@ -1,0 +1,65 @@
+"""Lets a `SystemExit` that the kit has caught on the main thread end the process.
+
+Python runs a signal handler inside whatever code that thread runs. So a `SystemExit` in a callback
+may be the `sys.exit()` of a handler for SIGTERM, and a worker that ignored it would be killed
+without a save. To let it leave its task would not do either: others await that task, and a second
+`SystemExit` ends the clean-up of `asyncio.run` before the saves. So it first fails its call, and is
+then raised once from the event loop, but never while an executor leaves.
+"""
+
+import asyncio
+import contextlib
+import threading
+import weakref
+from collections.abc import Iterator
+from typing import Final
+
+from shard_coordinator._support.tasks import is_cancelling
+
+
+class _LoopExit:
+    """The end of one event loop."""
+
+    def __init__(self) -> None:
+        self.error: SystemExit | None = None  # until it is raised
+        self.was_raised = False
+        self.postponements = 0
+
+    def raise_if_due(self) -> None:
+        if self.error is not None and not self.postponements and not self.was_raised:
+            error, self.error, self.was_raised = self.error, None, True
+            raise error
+
+
+_exits: Final = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopExit]()
+
+
+def pass_exit_on(error: BaseException) -> None:
+    """If this error of user code is a `SystemExit`, raise it from the main thread's event loop.
+
+    One in a cancelled task is dropped, because `asyncio.run` may be cleaning up already.
+    """
+    is_main_thread = threading.current_thread() is threading.main_thread()
+    if isinstance(error, SystemExit) and is_main_thread and not is_cancelling():
+        loop = asyncio.get_running_loop()
+        ending = _exits.setdefault(loop, _LoopExit())
+        if ending.error is None and not ending.was_raised:
+            ending.error = error
+            loop.call_soon(ending.raise_if_due)
+
+
+@contextlib.contextmanager
+def exit_postponed() -> Iterator[None]:
+    """Keep `pass_exit_on` from ending the event loop during the block."""
+    loop = asyncio.get_running_loop()
+    ending = _exits.setdefault(loop, _LoopExit())
+    ending.postponements += 1
+    try:
+        yield
+    finally:
+        ending.postponements -= 1
+        if ending.error is not None and loop.is_running():
+            if is_cancelling():
+                ending.error = None
+            else:
+                loop.call_soon(ending.raise_if_due)
