@@ -447,7 +447,7 @@ def shard_verb(
 def park_shard(
     namespace: str, key: Key, reason: str, *, expires_in_s: float | None, create: bool
 ) -> Call[views.ShardView]:
-    """Park a shard. An older node rejects the options, so they are sent only if they are used."""
+    """Park a shard."""
     body = {"reason": reason, "expires_in_s": expires_in_s, "create": create or None}
     return shard_verb(namespace, key, "drain", body)
 

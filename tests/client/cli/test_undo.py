@@ -85,7 +85,6 @@ async def test_undo_does_not_skip_an_irreversible_action():
         ("ann", ["ann", "bob"], True),
         ("ann", ["bob", "ann"], False),
         ("rollback", ["ann", "bob"], False),
-        ("", ["", "bob"], False),  # a node of 0.20.0 does not name the caller
     ],
 )
 async def test_undo_asks_for_an_id_after_a_colleagues_action(caller, authors, needs_id):

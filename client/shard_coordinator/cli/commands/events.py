@@ -124,7 +124,7 @@ async def _latest_action(session: Session) -> views.EventView:
         raise errors.NotFound("there is no operator action to undo", reason="event_not_found")
     latest = actions[-1]
     # A caller without an action of its own, such as a rollback job, can only mean another's.
-    own = [event for event in actions if page.caller and event.by == page.caller]
+    own = [event for event in actions if event.by == page.caller]
     if own and own[-1] is not latest:
         raise errors.Conflict(
             f"the latest action is someone else's, so pass an event's ID. Theirs is {latest.id}:"
