@@ -25,9 +25,17 @@ def _refuse(part: Any) -> Any:
 
 
 def dump(
-    record: Any, only: AbstractSet[str] | None = None, convert: Callable[[Any], Any] = _refuse
+    record: Any,
+    only: AbstractSet[str] | None = None,
+    convert: Callable[[Any], Any] = _refuse,
+    *,
+    declared: Any = None,
 ) -> Any:
-    """Return the record's fields by name. `convert` gets each part that Pydantic does not know."""
+    """Return the record's fields by name. `convert` gets each part that Pydantic does not know.
+
+    With a `declared` class, only its fields are written, and the caller checks the result. Pydantic
+    then gives no warning, which would show a field's content.
+    """
     has_unset = False
 
     def fallback(part: Any) -> Any:
@@ -35,13 +43,14 @@ def dump(
         has_unset |= part is UNSET
         return _UNSET_TEXT if part is UNSET else convert(part)
 
-    kind: Any = type(record)
+    kind: Any = declared or type(record)
     adapter, has_fallback = _list_adapter(kind)
     [data] = adapter.dump_python(
         [record],
         mode="json",
         round_trip=True,
         by_alias=False,
+        warnings=declared is None,
         include=None if only is None else {0: only},
         **{"fallback": fallback} if has_fallback else {},
     )

@@ -104,7 +104,7 @@ class _Loader:
     def _prepare_parts(self, info: Any, data: Any) -> Any:
         if isinstance(data, dict | list):
             data = data.copy()
-            for step, part_info in _part_types(info, data):
+            for step, part_info in part_types(info, data):
                 data[step] = self._prepare(part_info, data[step])
         return data
 
@@ -220,7 +220,7 @@ def _factory_fields(info: Any) -> set[str]:
     return {field.name for field in info.fields if hasattr(field.default, "default_factory")}
 
 
-def _part_types(info: Any, data: dict[str, Any] | list[Any]) -> list[tuple[Any, Any]]:
+def part_types(info: Any, data: dict[str, Any] | list[Any]) -> list[tuple[Any, Any]]:
     """Return the step and the type of each part. There are none if the data has another shape."""
     fields, tag = getattr(info, "fields", ()), getattr(info, "tag", None)
     is_array = isinstance(info, infos.NamedTupleType) or getattr(info, "array_like", False)
@@ -239,16 +239,16 @@ def _part_types(info: Any, data: dict[str, Any] | list[Any]) -> list[tuple[Any, 
 
 
 def _load_model(kind: Any, text: bytes) -> Any:
-    return _by_name(kind.model_validate_json, text)
+    return by_name(kind.model_validate_json, text)
 
 
 def _validate(kind: Any, text: bytes) -> Any:
-    return _by_name(adapter_of(kind).validate_json, text)
+    return by_name(adapter_of(kind).validate_json, text)
 
 
-def _by_name(validate: Callable[..., Any], text: bytes) -> Any:
+def by_name(validate: Callable[..., Any], data: object, **options: object) -> Any:
     """Fields are saved by name, which a class with aliases accepts only on request."""
-    return validate(text, by_name=True) if _accepts_names(validate) else validate(text)
+    return validate(data, **options, **{"by_name": True} if _accepts_names(validate) else {})
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)

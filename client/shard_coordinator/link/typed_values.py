@@ -1,25 +1,22 @@
 """Sends standard values that MessagePack would change, such as tuples, sets, UUIDs and dates.
 
-A value is described as a scalar, or as the name of its type with its contents. Only the listed
-types are rebuilt. A subclass of them is not sent, because it would arrive without its attributes.
+Of the kinds in `values.descriptions`, a forwarded request has only those that 0.21.0 knows. A
+subclass of them is not sent, because it would arrive without its attributes.
 """
 
 import contextlib
 from collections.abc import Iterable, Mapping
-from datetime import date, datetime, time, timedelta
-from decimal import Decimal
 from typing import Any, Final
-from uuid import UUID
 
 import msgspec
 
 from shard_coordinator.link.portable import VALUE_BYTES_MAX
+from shard_coordinator.values.descriptions import SCALARS, SEQUENCES, TEXT_KINDS, rebuild
 
-_CONTAINERS: Final = {kind.__name__: kind for kind in (tuple, set, frozenset, list)}
-_AS_TEXT: Final = {kind.__name__: kind for kind in (UUID, Decimal, datetime, date, time, timedelta)}
+_CONTAINERS: Final = {kind.__name__: kind for kind in SEQUENCES}
+_AS_TEXT: Final = {kind.__name__: kind for kind in TEXT_KINDS}
 _KINDS: Final = frozenset({dict, *_CONTAINERS.values(), *_AS_TEXT.values()})
-_SCALARS: Final = (str, bytes, int, float, bool, type(None))
-_EXACT_SCALARS: Final = frozenset(_SCALARS)
+_SCALAR_BASES: Final = tuple(SCALARS)
 
 
 def typed_items(items: Iterable[tuple[str, object]]) -> dict[str, object]:
@@ -32,7 +29,7 @@ def typed_items(items: Iterable[tuple[str, object]]) -> dict[str, object]:
             # This also rejects a cycle, and bounds the work below.
             if len(msgspec.msgpack.encode(value)) <= VALUE_BYTES_MAX:
                 described = msgspec.msgpack.decode(msgspec.msgpack.encode(_describe(value)))
-                if _rebuild(described) == value:
+                if rebuild(described) == value:
                     typed[name] = described
     return typed
 
@@ -41,32 +38,22 @@ def rebuild_items(typed: Mapping[str, object]) -> dict[str, object]:
     """Return the values of `typed_items`, except those with a type of a later release."""
     values = {}
     for name, described in typed.items():
-        with contextlib.suppress(KeyError):
-            values[name] = _rebuild(described)
+        with contextlib.suppress(LookupError):
+            values[name] = rebuild(described)
     return values
 
 
 def _describe(value: Any) -> object:
     kind, name = type(value), type(value).__name__
-    if issubclass(kind, _SCALARS):  # a `StrEnum` arrives as its text, as it does in a plain list
+    if issubclass(
+        kind, _SCALAR_BASES
+    ):  # a `StrEnum` arrives as its text, as it does in a plain list
         return value
     if kind is dict:
         return name, [_describe(part) for item in value.items() for part in item]
     if _CONTAINERS.get(name) is kind:
-        is_flat = _EXACT_SCALARS.issuperset(map(type, value))
+        is_flat = SCALARS.issuperset(map(type, value))
         return name, value if is_flat else [*map(_describe, value)]
     if _AS_TEXT.get(name) is kind:
         return name, msgspec.to_builtins(value)
     raise TypeError(name)
-
-
-def _rebuild(described: Any) -> object:
-    if type(described) is not list:
-        return described
-    name, contents = described
-    if name in _AS_TEXT:
-        return msgspec.convert(contents, _AS_TEXT[name])
-    parts = map(_rebuild, contents) if list in map(type, contents) else iter(contents)
-    if name == "dict":
-        return dict(zip(parts, parts, strict=True))
-    return _CONTAINERS[name](parts)

@@ -1,16 +1,16 @@
 """`Method`, which names a call and its types, and turns an owner's answer into a value or error."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import cached_property
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Final
 
 import msgspec
-from msgspec import inspect
 
 from shard_coordinator import errors
 from shard_coordinator.link.call_frames import UNREADABLE, Answer, Outcome, without_controls
-from shard_coordinator.link.portable import rebuild_error
+from shard_coordinator.values.codec import ValueCodec
+from shard_coordinator.values.errors import rebuild_error
 
 _NAME_CHARS_MAX: Final = 64
 _ERRORS: Final[Mapping[int, tuple[type[errors.ShardCoordinatorError], str]]] = {
@@ -29,13 +29,21 @@ class Method[Request, Response]:
         deposit = Method[Deposit, Balance]("deposit", raises=(AccountClosed,))
 
     Declare it in a module that both sides import. The two types are any that msgspec can decode,
-    such as dataclasses, containers and None, but not Pydantic models. An encoded value has at most
-    16 MiB. A reader drops the fields that its type lacks, so give a new field a default.
+    such as dataclasses, containers and None, or Pydantic models. A value arrives equal, or its
+    sender gets an error that names the part. Encoded, it has at most 16 MiB. A reader drops the
+    fields that its type lacks, so give a new field a default.
+
+    A subclass in a request keeps its class. If the owner has not imported that, the call is
+    refused, unless the subclass only adds methods. A reader's `__post_init__` runs, but changes no
+    field of a record that has been through the sender's. A time in a zone without a name, such as
+    dateutil's `tzlocal`, keeps only its offset. Where the type is `Any`, an enum of texts or
+    integers and a named tuple keep their class only if the reader has imported it.
 
     Args:
         name: Identifies the method in its namespace, in up to 64 characters.
-        raises: The handler's exceptions that reach the caller as they are, with their plain
-            arguments and attributes. Any other becomes `CallFailed`.
+        raises: The handler's exceptions that reach the caller as they are. An argument or
+            attribute that is no standard value, enum, record or exception becomes text, and a note
+            names it. Pydantic's errors lose their inputs. Any other exception becomes `CallFailed`.
         read_only: The answer does not wait for a save of the handler's own changes. Like the
             response to a GET, it still shows no change for whose save another call waits.
 
@@ -70,18 +78,15 @@ class Method[Request, Response]:
         return f"Method({self.name!r})"
 
     @cached_property
-    def _decoders(self) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[Any]]:
+    def _codecs(self) -> tuple[ValueCodec, ValueCodec]:
         """They are made at the first use, because a type may name a class that is defined later."""
         if len(self._types) != 2:
             raise TypeError(f"give both types, as in `Method[Request, Response]({self.name!r})`")
-        for part in _parts(inspect.multi_type_info(self._types), set()):
-            if isinstance(part, inspect.CustomType) and part.cls is not object:
-                raise TypeError(
-                    f"method {self.name!r} cannot carry a {part.cls.__name__}; use a dataclass or"
-                    " another type that msgspec supports"
-                )
-        request, response = map(msgspec.msgpack.Decoder, self._types)
-        return request, response
+        request, response = self._types
+        return (
+            ValueCodec(request, self.name, is_request=True),
+            ValueCodec(response, self.name, is_request=False),
+        )
 
 
 class _WithTypes(GenericAlias):
@@ -106,24 +111,11 @@ def _check_errors(raises: object) -> None:
             )
 
 
-def _parts(value: object, seen: set[int]) -> Iterator[inspect.Type | inspect.Field]:
-    """Yield all that msgspec's description of a type consists of. A type can contain itself."""
-    if isinstance(value, tuple):
-        for item in value:
-            yield from _parts(item, seen)
-    elif isinstance(value, inspect.Type | inspect.Field) and id(value) not in seen:
-        seen.add(id(value))
-        yield value
-        yield from _parts(msgspec.structs.astuple(value), seen)
-
-
-def decoders_of(
-    method: Method[Any, Any],
-) -> tuple[msgspec.msgpack.Decoder[Any], msgspec.msgpack.Decoder[Any]]:
+def codecs_of(method: Method[Any, Any]) -> tuple[ValueCodec, ValueCodec]:
     """Return those of the request and the response. Raises TypeError for an unusable method."""
     if not isinstance(method, Method):
         raise TypeError(f"expected a `Method`, got {method!r:.100}")
-    return method._decoders  # noqa: SLF001 - a public attribute would have to be kept
+    return method._codecs  # noqa: SLF001 - a public attribute would have to be kept
 
 
 def read_answer[R](method: Method[Any, R], key: str, answer: Answer) -> R:
@@ -131,7 +123,7 @@ def read_answer[R](method: Method[Any, R], key: str, answer: Answer) -> R:
     if answer.outcome:
         raise _error_of(method, key, answer)
     try:
-        response: R = method._decoders[1].decode(answer.value)  # noqa: SLF001 - as above
+        response: R = method._codecs[1].decode(answer.value)  # noqa: SLF001 - as above
     except Exception as error:  # a `__post_init__` can raise anything
         detail = f"{method.name!r} has run for {key!r}, but its response does not fit: {error}"
         raise errors.CallFailed(without_controls(detail), reason="bad_response") from error
@@ -146,10 +138,11 @@ def _error_of(method: Method[Any, Any], key: str, answer: Answer) -> Exception:
         return kind(f"{call}: {text}", reason=reason)
     try:
         described = msgspec.msgpack.decode(answer.value)
-        error, name = rebuild_error(described, method.raises), described["classes"][0][1]
+        error = rebuild_error(described, method.raises)
+        name = described["classes"][0][1] if described["classes"] else "Exception"
     except (*UNREADABLE, TypeError, LookupError):
         error, name = None, "an error"
     if error is None or isinstance(error, errors.ShardCoordinatorError):
-        detail = f"{call} raised {name}, which this side's `raises` lacks"
+        detail = f"{call} raised {name}, which this side's `raises` lacks or cannot rebuild"
         return errors.CallFailed(without_controls(detail), reason="handler_failed")
     return error
