@@ -81,7 +81,7 @@ class ValueCodec:
         return f"method {self._method!r}: {self._name}{path_text(path)}"
 
     def _unencodable(self, value: Any, error: Exception) -> Exception:
-        """msgspec does not say where it has failed. Nor does this show a text that it rejects."""
+        """Add the path, which msgspec does not give. Leave out a text that it has rejected."""
         path, part = _failing_part(value, type(error))
         reason = error.reason if isinstance(error, UnicodeError) else error  # type: ignore[attr-defined]
         kind = TypeError if isinstance(error, TypeError) else ValueError
@@ -108,7 +108,7 @@ class ValueCodec:
     def check_fields(self, data: bytes, request: Any) -> None:
         """Log each dropped field once. It is needed only if the sender has another `outline`.
 
-        Raises ValueError if a Pydantic dataclass forbids the field. Other classes do so in `decode`.
+        Raises ValueError if a Pydantic dataclass forbids the field, as others do in `decode`.
         """
         try:
             form = Forms(data).root if self.outline else None

@@ -48,7 +48,7 @@ type Other = Callable[[Any], object]
 """Describes any further kind of part, or raises TypeError."""
 
 
-def describe(value: Any, other: Other) -> object:  # noqa: C901, PLR0911 - one line for each kind
+def describe(value: Any, other: Other) -> object:  # noqa: PLR0911 - one line for each kind
     """Describe the standard library's values, enums and named tuples. `other` gets the rest."""
     kind, name = type(value), type(value).__name__
     if kind in SCALARS:
@@ -149,7 +149,7 @@ def name_of(kind: type) -> tuple[str, str]:
 def imported_class(module: str, qualname: str) -> Any:
     """Return the class, or None if it is local or its module is not imported."""
     with contextlib.suppress(Exception):  # a module's `__getattr__` is user code
-        found = reduce(getattr, qualname.split("."), sys.modules[module])
+        found: object = reduce(getattr, qualname.split("."), sys.modules[module])
         if isinstance(found, type):
             return found
     return None

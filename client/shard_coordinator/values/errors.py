@@ -49,7 +49,8 @@ class _Describer:
         kinds, attributes = type(error).__mro__, _attributes(error)
         exact, room = [], _EXACT_BYTES_MAX
         plain: dict[int | str, object] = {}
-        for step, part in [*enumerate(error.args), *attributes.items()]:
+        parts: list[tuple[int | str, object]] = [*enumerate(error.args), *attributes.items()]
+        for step, part in parts:
             plain[step] = _data_or_text(part)
             if type(part) not in SCALARS or plain[step] != part:
                 data = self._encode(part, (*enclosing, error))

@@ -56,7 +56,7 @@ class Mark:
 def _extension(mark: Any) -> Ext:
     if type(mark) is not Mark:
         raise TypeError(f"a {type(mark).__name__} cannot be encoded")
-    return Ext(mark.code, encode_form((mark.form, mark.detail)))
+    return Ext(int(mark.code), encode_form((mark.form, mark.detail)))
 
 
 encode_form: Final[Callable[[Any], bytes]] = msgspec.msgpack.Encoder(enc_hook=_extension).encode

@@ -29,8 +29,7 @@ _LOOKS_AT: Final[dict[type, Any]] = {
 
 
 class _Enclosing(Writer):
-    """Stands for the writer of a type within that type. It takes no value for plain, and so
-    `are_plain` follows no cycle."""
+    """Stands for the writer of a type within that type. Its `are_plain` follows no cycle."""
 
     writer = AS_IT_IS
 

@@ -32,7 +32,7 @@ _snapshot: Final = msgspec.msgpack.Encoder(
 
 
 def convert_custom(kind: Any, form: Any) -> Any:
-    """msgspec's hook for `object`, and for Pydantic's classes if the sender's type has others."""
+    """Convert to `object`, or to a class of Pydantic for which the sender's type has another."""
     return form if isinstance(form, kind) else validate(kind, form)
 
 
@@ -47,7 +47,7 @@ class Reader:
     def __init__(self, *, keeps_fields: bool) -> None:
         self._keeps_fields: Final = keeps_fields
         self._subclassed: Final[dict[int, tuple[Any, Any]]] = {}
-        """msgspec takes no instance of a subclass. It gets one of the base, whose `id` is the key."""
+        """msgspec takes no instance of a subclass. It gets one of the base, whose `id` is here."""
 
     def read(self, form: Any, kind: Any, info: Any) -> Any:
         """Raises whatever msgspec or the type's own code raises."""

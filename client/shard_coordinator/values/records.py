@@ -170,6 +170,6 @@ class RecordWriter(Writer):
 
 
 def _is_default(field: Any, part: object) -> bool:
-    """This is the rule of msgspec's `omit_defaults`."""
+    """Apply the rule of msgspec's `omit_defaults`."""
     is_empty = type(part) in (list, set, dict) and type(part) is field.default_factory and not part
     return is_empty or part is field.default

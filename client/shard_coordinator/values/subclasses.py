@@ -39,9 +39,13 @@ def hook_of(kind: type) -> Any:
     return next((getattr(kind, name) for name in _HOOKS if hasattr(kind, name)), None)
 
 
-@functools.lru_cache(maxsize=_CLASSES_MAX)
 def describe_subclass(kind: Any, base: Any) -> Subclass:
     """Describe a subclass of the declared class."""
+    return _describe(kind, base)
+
+
+@functools.lru_cache(maxsize=_CLASSES_MAX)
+def _describe(kind: Any, base: Any) -> Subclass:
     own = [one for one in kind.__mro__ if one not in base.__mro__]
     members = {name: part for one in own for name, part in vars(one).items()}
     methods = [
@@ -93,8 +97,8 @@ def find_subclass(base: Any, sent: Subclass) -> Any:
     )
 
 
-def _subclasses(kind: type) -> Iterator[type]:
-    for one in type.__subclasses__(kind):
+def _subclasses(kind: Any) -> Iterator[type]:
+    for one in kind.__subclasses__():
         yield one
         yield from _subclasses(one)
 
