@@ -8,7 +8,7 @@ import pkgutil
 
 import pytest
 
-from shard_coordinator.link.portable import describe_error, rebuild_error
+from shard_coordinator.values.errors import describe_error, rebuild_error
 from tests.compat.release import VERSIONS, read_fixture
 
 PUBLIC_ERRORS = read_fixture("kit.json", VERSIONS[-1])["shard_coordinator.errors"]

@@ -16,11 +16,11 @@ from shard_coordinator.executor.calls.port import CallPort
 from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome, Tickets
-from shard_coordinator.link.portable import describe_error
 from shard_coordinator.link.wire import Wire
 from shard_coordinator.routing.call_links import CallLink
 from shard_coordinator.routing.methods import read_answer
 from shard_coordinator.testing import LoneShard
+from shard_coordinator.values.errors import describe_error
 from shard_coordinator.wire.call_tickets import digest_of, ticket_for
 from tests.fuzz.target import Target, run
 from tests.fuzz.targets import split_into_reads

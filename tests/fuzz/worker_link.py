@@ -27,8 +27,8 @@ from shard_coordinator.link.channels import Kind
 from shard_coordinator.link.control import Control
 from shard_coordinator.link.health import PeerHealth
 from shard_coordinator.link.identity import Credentials, Purpose
-from shard_coordinator.link.portable import describe_error
 from shard_coordinator.link.wire import Wire
+from shard_coordinator.values.errors import describe_error
 from shard_coordinator.wire.protocol import RoutedExecutor
 from tests.fuzz.target import Target, run
 from tests.fuzz.targets import split_into_reads

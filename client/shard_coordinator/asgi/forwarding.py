@@ -38,8 +38,9 @@ from shard_coordinator.asgi.servers.body_limit import (
 from shard_coordinator.asgi.serving.open_requests import OpenRequests
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.link.channels import Channel, Kind, Link
-from shard_coordinator.link.portable import plain_items, rebuild_error
+from shard_coordinator.link.portable import plain_items
 from shard_coordinator.link.typed_values import rebuild_items, typed_items
+from shard_coordinator.values.errors import rebuild_error
 
 # The kit's keys in the scope that is sent. Workers of the last release use the same ones.
 _STORED_KEY: Final = "shard_coordinator.key"

@@ -16,9 +16,9 @@ from shard_coordinator.asgi.sessions.placement import Sessions
 from shard_coordinator.executor.executor import Executor
 from shard_coordinator.link.channels import Channel, Kind
 from shard_coordinator.link.control import Control
-from shard_coordinator.link.portable import describe_error
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.switchboard import Switchboard
+from shard_coordinator.values.errors import describe_error
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
 

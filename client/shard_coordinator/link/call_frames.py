@@ -17,9 +17,10 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Struct
 
+from shard_coordinator.values.codec import VALUE_BYTES_MAX
+
 OLD_PROTOCOL: Final = "shard-calls/1"
 CALLS_PROTOCOLS: Final = ("shard-calls/2", OLD_PROTOCOL)  # for ALPN, the preferred one first
-VALUE_BYTES_MAX: Final = 16 << 20  # a value delays the other calls of its link
 FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
 FRAME_BYTES: Final = 128  # counted for each frame beside its value
 BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX + (4 << 20)
@@ -37,6 +38,7 @@ class Ask(Struct, array_like=True, tag=0, gc=False, omit_defaults=True):
     left_s: Annotated[float, Meta(ge=0)]  # until the caller gives up
     may_be_arriving: bool  # whether the owner should wait a moment for a shard that it lacks
     chain: tuple[float, int, int] | None  # see `ownership.chains`
+    outline: int = 0  # see `values.dropped_fields`; 0.21.0 sends none
     metadata: bytes = b""  # see `call_texts`; 0.21.0 ignores both
     trace: bytes = b""
 
@@ -93,7 +95,7 @@ UNREADABLE: Final = (ValueError, msgspec.MsgspecError, RecursionError)
 
 
 def encode_value(value: object) -> bytes:
-    """Encode a request or a response. Raises TypeError or ValueError if it cannot be sent."""
+    """Encode plain data, such as the description of an error. Raises TypeError or ValueError."""
     try:
         data = encode(value)
     except (OverflowError, RecursionError, msgspec.EncodeError) as error:

@@ -22,7 +22,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.link.call_frames import Answer, Ask, encode_value
+from shard_coordinator.link.call_frames import Answer, Ask
 from shard_coordinator.link.health import TICK_S
 from shard_coordinator.link.repair import LinkRepair, Table
 from shard_coordinator.ownership.chains import Caller
@@ -32,8 +32,9 @@ from shard_coordinator.routing.call_keys import CallKeys
 from shard_coordinator.routing.call_links import CallLink, CallLinks
 from shard_coordinator.routing.interceptors import CallerInterceptors, CallerScope
 from shard_coordinator.routing.lanes import Lane, has_room, send_more
-from shard_coordinator.routing.methods import Method, decoders_of, read_answer
+from shard_coordinator.routing.methods import Method, codecs_of, read_answer
 from shard_coordinator.routing.table import Owner
+from shard_coordinator.values.codec import ValueCodec
 from shard_coordinator.wire.protocol import RoutedExecutor
 
 _EXPIRY_GAP_S: Final = 0.01  # each search for expired calls reads all of them
@@ -59,6 +60,7 @@ class _Group:
 
     asker: Asker
     method: Method[Any, Any]
+    requests: ValueCodec
     timeout_s: float
     deadline: float
     caller: Caller | None
@@ -286,13 +288,13 @@ class Asker:
             await group.waiter
 
     def _begin_group(self, method: Method[Any, Any], timeout_s: float) -> _Group:
-        decoders_of(method)  # raises before the handler runs, instead of after
+        requests = codecs_of(method)[0]  # raises before the handler runs, instead of after
         if not timeout_s > 0:
             raise ValueError(f"timeout_s must be positive, got {timeout_s!r}")
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("use a router only on the event loop that has entered it")
         caller = Caller(around) if (around := open_work()) else None
-        group = _Group(self, method, timeout_s, self._clock() + timeout_s, caller)
+        group = _Group(self, method, requests, timeout_s, self._clock() + timeout_s, caller)
         self._groups[group] = None
         if group.deadline < self._alarm_at:
             self._alarm_at = group.deadline
@@ -323,8 +325,9 @@ class Asker:
             link = self._links.open_link(address)
         elif len(key.encode()) > _KEY_BYTES_MAX:  # a fallback fleet has an owner for any text
             raise ValueError(f"the key {key[:64]!r}... is too long")
-        value = encode_value(request)
-        call = _Call(group, key, Ask(0, group.method.name, key, value, 0.0, True, None))
+        value = group.requests.encode(request)
+        frame = Ask(0, group.method.name, key, value, 0.0, True, None, group.requests.outline)
+        call = _Call(group, key, frame)
         if self._interceptors.are_used:
             scope = call.scope = self._interceptors.begin(key, group.method, request)
             call.frame.metadata, call.frame.trace = scope.metadata, scope.trace

@@ -9,6 +9,8 @@ import logging
 from collections import deque
 from typing import Final, Protocol
 
+from msgspec.structs import replace
+
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.addresses import WorkerAddress
@@ -18,6 +20,7 @@ from shard_coordinator.link.in_process import listeners
 from shard_coordinator.link.peers import LinkClient, LinkRefusedError
 from shard_coordinator.link.wire import Wire
 from shard_coordinator.routing.call_keys import CallKeys
+from shard_coordinator.values.marks import for_old_worker
 
 _log: Final = logging.getLogger("shard_coordinator.router")
 
@@ -54,6 +57,7 @@ class CallLink(BaseLink):
         super().__init__()
         self.channels = {}
         self._wire: Final = wire
+        self._is_old: Final = wire.protocol == frames.OLD_PROTOCOL
         self._keys: Final = keys
         self._queue: Final[deque[int]] = deque()
         self._notes: list[frames.CallerFrame] = []  # the frames that are not calls
@@ -125,7 +129,8 @@ class CallLink(BaseLink):
             while queue and size < frames.FLUSH_BYTES:
                 if (call := calls.get(queue.popleft())) is not None:
                     call.is_sent = True
-                    batch.append(frame := call.frame)
+                    frame = _for_old_owner(call.frame) if self._is_old else call.frame
+                    batch.append(frame)
                     size += frames.FRAME_BYTES + len(frame.value)
                     if frame.metadata or frame.trace:
                         size += len(frame.metadata) + len(frame.trace)
@@ -171,6 +176,11 @@ class CallLink(BaseLink):
 
 
 _REJECTIONS: Final = frozenset({Outcome.REJECTED, Outcome.NO_TICKET})
+
+
+def _for_old_owner(frame: Ask) -> Ask:
+    """Return a copy, because the call's next owner may be of this release."""
+    return replace(frame, value=for_old_worker(frame.value))
 
 
 class CallLinks(LinkClient[CallLink]):

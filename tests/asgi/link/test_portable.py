@@ -7,19 +7,19 @@ from pathlib import Path
 
 import pytest
 
-from shard_coordinator.link.portable import describe_error, rebuild_error
+from shard_coordinator.values.errors import describe_error, rebuild_error
 
 
 def test_an_exception_is_rebuilt_as_its_nearest_importable_class():
     class LocalError(KeyError):
         pass
 
-    # A local class cannot be imported, so its base is used. Values such as paths become strings.
+    # A local class cannot be imported, so its base is used. Objects become text.
     error = LocalError("key", Path("file"))
-    error.code, error.connection = 7, Path("socket")
+    error.code, error.connection = 7, print
     rebuilt = rebuild_error(describe_error(error))
-    assert (type(rebuilt), rebuilt.args) == (KeyError, ("key", "file"))
-    assert vars(rebuilt) == {"code": 7, "connection": "socket"}
+    assert (type(rebuilt), rebuilt.args) == (KeyError, ("key", Path("file")))
+    assert vars(rebuilt) == {"code": 7, "connection": str(print)}
 
 
 @pytest.mark.parametrize(

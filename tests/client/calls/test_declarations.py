@@ -1,6 +1,7 @@
 """Mistakes in a `Method`, a handler or a call are reported before anything runs."""
 
 from dataclasses import dataclass
+from pathlib import Path
 
 import pydantic
 import pytest
@@ -8,9 +9,11 @@ import pytest
 from shard_coordinator import Executor, FencedOut, Method
 from tests.client.calls.fleet import Work, work
 
+type Json = dict[str, Json] | int
 
-class Model(pydantic.BaseModel):
-    amount: int
+
+class Empty(pydantic.BaseModel):
+    pass
 
 
 @dataclass
@@ -48,7 +51,16 @@ def new_executor():
         (lambda: Method[int, int]("a", raises=(KeyboardInterrupt,)), "but has"),
         (lambda: Method[int, int]("a", raises=(FencedOut,)), "an exception of your own"),
         (lambda: new_executor().serve(Method("a"))(handle), "give both types"),
-        (lambda: new_executor().serve(Method[int, list[Model]]("a"))(handle), "carry a Model"),
+        (lambda: new_executor().serve(Method[int, list[Path]]("a")), "response: .*carry a Path"),
+        (lambda: new_executor().serve(Method[Json, int]("a")), "request: .*Json contains itself"),
+        (
+            lambda: new_executor().serve(Method[None, int]("a"))(lambda _a, state: state),
+            "before `state`",
+        ),
+        (
+            lambda: new_executor().serve(Method[Empty, int]("a"))(lambda _a, stored: stored),
+            "before",
+        ),
         (lambda: new_executor().serve(handle), "expected a `Method`"),
         (lambda: new_executor().serve(work)(generate), "generator"),
         (lambda: new_executor().serve(work)(lambda _request: ""), "the shard and the request"),
@@ -59,6 +71,10 @@ def new_executor():
 def test_a_mistake_is_named_at_once(make, text):
     with pytest.raises((TypeError, ValueError), match=text):
         make()
+
+
+def test_a_request_with_content_may_be_named_state():
+    assert new_executor().serve(work)(lambda _shard, state: state)
 
 
 def test_a_type_may_contain_itself_and_a_class_that_is_defined_later():

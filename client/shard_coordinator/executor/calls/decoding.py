@@ -8,8 +8,11 @@ from shard_coordinator.link.call_frames import Outcome
 
 def decode(call: Incoming, served: Served) -> bool:
     """Set the call's request, or refuse the call and return False."""
+    frame, requests = call.frame, served.requests
     try:
-        call.request = served.decode(call.frame.value)
+        call.request = requests.decode(frame.value)
+        if frame.outline != requests.outline:
+            requests.check_fields(frame.value, call.request)
     except Exception as error:  # noqa: BLE001 - a `__post_init__` can raise anything
         call.fail(Outcome.BAD_REQUEST, f"its owner cannot read it: {text_of(error)}")
         return False

@@ -16,9 +16,9 @@ from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.calls.threads import Turn
 from shard_coordinator.executor.states import ShardStates
 from shard_coordinator.link.call_frames import Outcome, encode_value
-from shard_coordinator.link.portable import describe_error
 from shard_coordinator.ownership.load import LoadRecorder
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.values.errors import describe_error
 
 
 class Handlers:
@@ -49,7 +49,7 @@ class Handlers:
             if (result := result_of_error(call, served, error)) is None:
                 raise
             return result
-        return Outcome.RETURNED, encode_value(value)
+        return Outcome.RETURNED, served.responses.encode(value)
 
     def _with_inputs(self, served: Served, shard: Shard, stored: Any) -> Callable[..., Any]:
         if stored is not None:

@@ -7,7 +7,7 @@ from typing import Any, Concatenate, Final, Protocol, overload
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.user_code.callbacks import is_async
 from shard_coordinator.ownership.shard import Shard
-from shard_coordinator.routing.methods import Method, decoders_of
+from shard_coordinator.routing.methods import Method, codecs_of
 
 SHARD_CALLS_MAX: Final = 1_000
 _INPUTS: Final = ("state", "stored")
@@ -43,7 +43,7 @@ class Served:
             _check_limit("max_calls", limit)
         _check_limit("max_calls_per_shard", shard_limit)
         self.method: Final = method
-        self.decode: Final = decoders_of(method)[0].decode
+        self.requests, self.responses = codecs_of(method)
         self.handler: Final = handler
         self.inputs: Final = _inputs_of(handler, method)
         self.is_plain: Final = not is_async(handler)
@@ -69,7 +69,11 @@ def _inputs_of(handler: Callable[..., Any], method: Method[Any, Any]) -> tuple[s
         signature = signature_of(handler)
     except ValueError:  # a function in C may have none
         return ()
-    inputs = tuple(name for name in list(signature.parameters)[2:] if name in _INPUTS)
+    names = list(signature.parameters)
+    # A request with content may itself be named `state`.
+    if names[1:] and names[1] in _INPUTS and codecs_of(method)[0].is_empty:
+        raise TypeError(f"{what} must take the shard and the request before `{names[1]}`")
+    inputs = tuple(name for name in names[2:] if name in _INPUTS)
     try:
         signature.bind(None, None, **dict.fromkeys(inputs))
     except TypeError as error:

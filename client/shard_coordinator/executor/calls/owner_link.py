@@ -10,6 +10,7 @@ from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome
 from shard_coordinator.link.wire import Wire
+from shard_coordinator.values.marks import for_old_worker
 from shard_coordinator.wire.call_tickets import digest_of
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
@@ -41,6 +42,7 @@ class OwnerLink(BaseLink):
         super().__init__()
         self.channels = {}
         self._wire: Final = wire
+        self._is_old: Final = wire.protocol == frames.OLD_PROTOCOL
         self._digests = digests_of(tickets)
         self._valid_digests: Final = valid_digests
         self._begin: Final = begin
@@ -96,6 +98,8 @@ class OwnerLink(BaseLink):
     def answer(self, number: int, outcome: Outcome, value: bytes) -> None:
         """Queue an answer. It leaves at the latest after this iteration of the event loop."""
         self.channels.pop(number, None)
+        if self._is_old and outcome is Outcome.RETURNED:
+            value = for_old_worker(value)
         self._unsent.append(Answer(number, outcome, value))
         self._unsent_bytes += frames.FRAME_BYTES + len(value)
         if self._unsent_bytes >= frames.FLUSH_BYTES or not (self.channels or self._is_flush_due):
