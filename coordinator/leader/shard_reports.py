@@ -2,6 +2,8 @@
 
 import logging
 from collections.abc import Iterable
+from math import inf
+from typing import Final
 
 from coordinator.core.commands import Applied, EndShards, Outcome, RecordFailedStops
 from coordinator.core.failures.trackers.last_errors import fenced_epoch
@@ -12,6 +14,8 @@ from coordinator.store.store import ReplicatedStore
 
 log = logging.getLogger("coordinator.leader")
 
+_LOG_S: Final = 60.0
+
 
 class ShardReports:
     """The leader's handling of reports about shards."""
@@ -20,6 +24,7 @@ class ShardReports:
         self._loop = loop
         self._store = store
         self._clock = clock
+        self._next_log_at = -inf
 
     async def end_shards(self, command: EndShards, *, is_early: bool = False) -> Outcome:
         """Commit an owner's request to retire shards, unless it would change nothing."""
@@ -40,6 +45,25 @@ class ShardReports:
             return outcome
 
         return await run_shielded(commit())
+
+    def log_unanswered_wakes(self, namespace: str, executor: str, keys: Iterable[str]) -> None:
+        """Warn, at most once a minute, of a due wake whose owner ends the shard without a time."""
+        now, view = self._clock.monotonic(), self._loop.view(namespace)
+        if view is None or now < self._next_log_at:
+            return
+        for key in keys:
+            wake = view[0].wakes.by_key.get(key)
+            if wake is not None and (wake.at_ms or inf) <= self._clock.wall_ms():
+                self._next_log_at = now + _LOG_S
+                log.warning(
+                    "wake_unanswered namespace=%s executor=%s shard=%s repeats=%d hint=%s",
+                    namespace,
+                    executor,
+                    key,
+                    wake.repeats,
+                    "the executor has no wakes, or did not find the key; it is woken for 11 days",
+                )
+                return
 
     async def record_failed_stops(self, command: RecordFailedStops) -> None:
         """Commit the events of failed stops, and log and count them."""

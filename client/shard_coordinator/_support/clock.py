@@ -6,7 +6,8 @@ sleeps, and NTP slews it, chrony by up to 8.3 %.
 
 import sys
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
+from typing import Final
 
 if sys.platform == "linux":
 
@@ -39,3 +40,12 @@ def override_clock(source: Callable[[], float] | None) -> None:
     """For tests: replace the clock for the whole process. None restores the system clock."""
     global _source  # noqa: PLW0603 - one clock per process
     _source = system_now_s if source is None else source
+
+
+wall_clocks: Final[dict[str, Callable[[], float]]] = {}
+"""For tests: the Unix time of the executors that use an endpoint."""
+
+
+def wall_clock_for(endpoints: Iterable[str]) -> Callable[[], float]:
+    """Return `time.time`, or a test's replacement for it."""
+    return next(filter(None, map(wall_clocks.get, endpoints)), time.time)

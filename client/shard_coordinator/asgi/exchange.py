@@ -104,6 +104,11 @@ class Exchange(Progress, Use):
         return not self.is_complete
 
     @property
+    def serves_caller(self) -> bool:
+        """Also as a WebSocket, and while its background tasks run."""
+        return True
+
+    @property
     def is_repeatable(self) -> bool:
         """Whether it is a WebSocket, an event stream or a poll."""
         is_socket = self._scope["type"] == "websocket"

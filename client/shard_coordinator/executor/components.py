@@ -11,6 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
+from shard_coordinator._support.clock import wall_clock_for
 from shard_coordinator.executor.crashes.name_lock import NameLock
 from shard_coordinator.executor.loads.process_monitor import BacklogCallback, ProcessMonitor
 from shard_coordinator.executor.loads.recorded_load import RecordedLoad
@@ -139,17 +140,18 @@ def build_components(
         return heartbeats.response.accepts_clean_stops and runner.state is not LeaseState.LOST
 
     loads = LoadSampler(sources.loads)
+    wakes = Wakes(clock, lambda: heartbeats.response, wall_clock_for(connection.endpoints))
     acks = AckSender(
         profile,
         connection,
         incarnation=incarnation,
         timeouts_s=timeouts_of_failing_key,
         may_confirm=may_confirm_stops,
+        wakes=wakes,
         clock=clock,
         rng=rng,
         on_closed=send_heartbeat,  # which confirms that the incarnation is closed, and rejoins
     )
-    wakes = Wakes(clock, lambda: heartbeats.response)
     runner = ShardRunner(
         profile.namespace,
         code,
@@ -206,6 +208,7 @@ def build_components(
         min_idle_s=min_idle_s,
         clock=clock,
     )
+    wakes.shards_can_end = lambda: retirements.ends_idle_shards
     offers = IdleOffers(
         profile, connection, runner, heartbeats=heartbeats, retirements=retirements, clock=clock
     )

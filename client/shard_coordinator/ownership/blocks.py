@@ -6,6 +6,7 @@ import logging
 import math
 import threading
 import weakref
+from collections.abc import Container
 from typing import Any, Final
 
 from shard_coordinator._support.contexts import calling_task, current_run
@@ -54,6 +55,16 @@ class Block(Use):
             and run.activity is not activity
         ):
             run.note_other_shard()
+
+    @property
+    def serves_caller(self) -> bool:
+        """False for a block of the shard's task or job, and for a value that its run holds."""
+        is_in_job = any(work.is_job and work.activity is self._activity for work in self._around)
+        return self.scope is None and not (self.may_last or is_in_job)
+
+    def is_inside(self, uses: Container[Use | None]) -> bool:
+        """Whether it began inside one of these, even in another task or thread."""
+        return any(work.use in uses for work in self._around)
 
     @property
     def enclosing(self) -> list[Block]:

@@ -16,6 +16,7 @@ from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.ownership.activity import STATE_USE, Activity, ShardTaskScope
 from shard_coordinator.ownership.blocks import Block
+from shard_coordinator.ownership.finishes import Finish
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.participants import Participants
 from shard_coordinator.ownership.request_counts import RequestCounts
@@ -416,12 +417,26 @@ class Shard:
         again with the next request, as it would without the pin. The call has no effect once the
         shard is stopping. After a call during the start, the shard serves for one second, for the
         requests that started it.
+
+        It cancels the key's wake. But a request that the caller does not belong to may still add
+        work. If there is one, `wake_in` is asked as for an idle shard.
         """
+        self._finish(Finish.BESIDE_REQUEST if self._has_other_requests() else Finish.DONE)
+
+    def _has_other_requests(self) -> bool:
+        own = {work.use for work in open_work()}
+        return any(
+            use.serves_caller and not (isinstance(use, Block) and use.is_inside(own))
+            for use in self.activity.requests()
+            if use not in own
+        )
+
+    def _finish(self, reason: Finish) -> None:
         state = self._state
         now, finished_at = self._clock(), self.activity.finished_at
         if state.is_granted and (finished_at is None or now < finished_at):
             state.must_report_finish = not self._may_have_work_left()
-            self.activity.finished_at = now
+            self.activity.finish, self.activity.finished_at = reason, now
             self.activity.note_stop_seen()
             self.activity.notify()
             if state.on_finish is not None:
@@ -507,15 +522,20 @@ def why_lease_ends(shard: Shard) -> str:
 def end_as_idle(shard: Shard) -> bool:
     """End a shard for which the kit has no more use. Call this on the executor's event loop.
 
-    `finish` would cancel its wake. So with wakes, it is reported as idle instead. It may then stay,
-    and this returns False, for the caller to ask again later.
+    With wakes, it is reported as idle. It may then stay, and this returns False, for the caller to
+    ask again later.
     """
     on_unused = shard._state.on_unused  # noqa: SLF001 - a method would be a public name
     if on_unused is None:
-        shard.finish()
+        shard._finish(Finish.UNUSED)  # noqa: SLF001 - as above
     else:
         on_unused(shard)
     return on_unused is None
+
+
+def finish_as_missing(shard: Shard) -> None:
+    """Like `Shard.finish` for a key whose state was not found, but its wake is repeated."""
+    shard._finish(Finish.MISSING)  # noqa: SLF001 - a method would be a public name
 
 
 def _validate_load(load: float) -> float:

@@ -81,7 +81,9 @@ class LocalCluster:
         self._startup: asyncio.Task[None] | None = None
         self._node: InProcessNode | None = None
         self._clock: Any = None
+        self._skipped_ms = 0
         transport.serve_in_process(self.url, self.transport)
+        clock.wall_clocks[self.url] = self._time_of_executors
 
     # Lifecycle and time
 
@@ -117,6 +119,7 @@ class LocalCluster:
     def abandon(self) -> None:
         """Restore real time and disconnect all clients. Works after the event loop has closed."""
         transport.serve_in_process(self.url, None)
+        clock.wall_clocks.pop(self.url, None)
         self.wire.down()
         if self._time is not None:
             if self._time.give_back():
@@ -157,6 +160,10 @@ class LocalCluster:
         if self._clock is None:
             raise RuntimeError(_NOT_STARTED)
         return float(self._clock.wall_ms() / 1000)
+
+    def _time_of_executors(self) -> float:
+        """It differs from `time` only if the node's clock was set."""
+        return self.time() + float(self._skipped_ms - self._clock.skipped_ms) / 1000
 
     async def advance(self, seconds: float) -> None:
         """Advance virtual time, running everything that becomes due."""
@@ -221,6 +228,7 @@ class LocalCluster:
         if any(is_about_to_sleep(one, node, idle_ms / 1000) for one in self._executors()):
             return False
         self._clock.skipped_ms += idle_ms
+        self._skipped_ms += idle_ms
         if idle_ms:
             node.follow_clock()
         for scheduler in schedulers:

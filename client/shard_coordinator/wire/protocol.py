@@ -228,6 +228,15 @@ class EndRef(Struct, frozen=True, omit_defaults=True):
     epoch: int
     wake_in_s: float | UnsetType | None = UNSET  # unset, an earlier owner's wake stays
     used_ms: int = 0
+    is_missing: bool = False  # it has no time, because the key's state was not found
+
+
+class FinishRef(Struct, frozen=True, omit_defaults=True):
+    """A shard to retire, and whether to `cancel` its wake, `keep` it, or `confirm` its end."""
+
+    key: str
+    epoch: int
+    wake: str = "cancel"
 
 
 class Acks(Struct, frozen=True, omit_defaults=True):
@@ -238,13 +247,14 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     prepared: list[EpochRef] = []
     failed: list[FailedStart] = []
     idle: list[EpochRef] = []  # running shards to retire
-    finished: list[EpochRef] = []
+    finished: list[FinishRef] = []
     failed_stops: list[FailedStop] = []
     clean_stops: list[EpochRef] = []  # runs that have stopped in time and without an error
     is_early: bool = False  # `idle` ends for lack of room
     only_new: bool = False  # of `idle`, only the shards in their first assignment end
     confirms_ends: bool = False  # an `idle` shard runs again unless `ends` lists it
     ends: list[EndRef] = []
+    now_ms: int = 0  # the executor's clock, with `ends`
 
 
 class IdleOffer(Struct, frozen=True):
@@ -291,6 +301,7 @@ class JobsRequest(Struct, frozen=True, omit_defaults=True):
     read: list[str] = []  # shard keys
     late_s: float = 0.0
     runs: list[RequestedRun] = []
+    due_by_ms: dict[str, int] = {}  # for any key, by the jobs that wake keys
 
 
 # Responses to executors
@@ -320,6 +331,9 @@ class HeartbeatAnswer(Struct, frozen=True):
     is_outage: bool = False  # most of the namespace fails
     accepts_clean_stops: bool = False  # false until every node has been upgraded
     accepts_ends: bool = False  # false until every node has been upgraded
+    keeps_wakes: bool = False  # likewise
+    now_ms: int = 0  # the leader's clock
+    is_fixed: bool = False  # the namespace's kind
     wakes_are_full: bool = False
     accepts_diagnostics: bool = False  # the heartbeat fields that 0.22.0 adds
     wants_idle_offers: bool = False  # the executor has a limit on its shards
@@ -374,6 +388,7 @@ class JobsAnswer(Struct, frozen=True):
     records: list[JobProgress]
     runs: list[RequestedRun] = []
     used_ms: dict[str, int] = {}  # the last use of the shards that their wake has just created
+    woken_ms: dict[str, int] = {}  # the time of each wake that was due at its shard's assignment
 
 
 # Responses to routers

@@ -115,6 +115,7 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     cordons = tuple(cordon for cordon in namespace.cordons.values() if not cordon.is_automatic)
     temporary, jobs = namespace.temporary.copy(), namespace.jobs.copy()
     park_ends, wakes = namespace.park_ends.copy(), namespace.wakes.view()
+    never_started, unconfirmed = set(namespace.never_started.epochs), _unconfirmed_ends(namespace)
     part = partial(BackupPart, namespace=info.name)
     action = partial(msgspec.convert, type=SavedAction, from_attributes=True)
 
@@ -134,17 +135,21 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
             yield part(records=SavedRecords(saved_at_ms=at_ms, cordons=actions))
         kept = (
             _record(
-                shard, soft.vanished, park_ends.get(shard.key), is_temporary=shard.key in temporary
+                shard,
+                soft.vanished,
+                park_ends.get(shard.key),
+                is_temporary=shard.key in temporary,
+                has_started=shard.key not in never_started,
             )
             for shard in shards
-            if shard.fate is not Fate.RETIRED
+            if shard.fate is not Fate.RETIRED or shard.key in unconfirmed
         )
         for records in _batches(kept):
             if app.leader.view(info.name) != view:  # The captured tables or loads are being freed.
                 break
             yield part(records=SavedRecords(saved_at_ms=at_ms, shards=records))
         for batch in batched(wakes, RECORDS_MAX):
-            for saved in _batches(_saved_wake(key, wake, at_ms) for key, wake in batch):
+            for saved in _batches(_saved_wakes(batch)):
                 yield part(records=SavedRecords(saved_at_ms=at_ms, wakes=saved))
             for progress in _batches(JobProgress.of(k, one) for k, w in batch for one in w.jobs):
                 yield part(records=SavedRecords(saved_at_ms=at_ms, jobs=progress))
@@ -157,20 +162,33 @@ def _capture(app: AppContext, namespace: NamespaceState, at_ms: int) -> Iterator
     return parts()
 
 
-def _saved_wake(key: str, wake: Wake, now_ms: int) -> SavedWake:
-    """A backup lacks the shards that are ending, so one whose end is not final wakes at once."""
-    at_ms = wake.at_ms if wake.is_final else None
-    return SavedWake(key=key, at_ms=at_ms or now_ms, used_ms=wake.used_ms)
+def _unconfirmed_ends(namespace: NamespaceState) -> set[str]:
+    """Return the keys of the ending shards that may have to run again."""
+    wakes = namespace.wakes.by_key
+    return {key for key in namespace.in_flight if key in wakes and not wakes[key].is_final}
+
+
+def _saved_wakes(wakes: Iterable[tuple[str, Wake]]) -> Iterator[SavedWake]:
+    for key, wake in wakes:
+        if wake.at_ms is not None:
+            yield SavedWake(key=key, at_ms=wake.at_ms, used_ms=wake.used_ms)
 
 
 def _record(
-    shard: Shard, loads: VanishedLoads, park_end_ms: int | None, *, is_temporary: bool
+    shard: Shard,
+    loads: VanishedLoads,
+    park_end_ms: int | None,
+    *,
+    is_temporary: bool,
+    has_started: bool,
 ) -> ShardRecord:
     is_parked = shard.fate is Fate.PARKED
+    # Without an owner, a restored key would count as new, and failing starts would retire it.
+    last_owner = shard.imported_owner or (shard.previous if is_temporary and has_started else None)
     _, load, weight = next(iter(loads.entries([shard.key])), ("", None, 0.0))
     return ShardRecord(
         key=shard.key,
-        executor=None if is_parked else shard.executor or shard.reserved or shard.imported_owner,
+        executor=None if is_parked else shard.executor or shard.reserved or last_owner,
         # Spreadsheets keep 15 digits, and smoothing adds rounding errors beyond that.
         load=None if load is None else float(f"{load:.15g}"),
         load_weight=round(weight, 6),

@@ -290,6 +290,13 @@ def _is_only_wake(row: ShardRecord) -> bool:
     return row.asleep_until_ms is not None and not (row.executor or row.pin) and row.parked is None
 
 
+def _keeps_earlier_wake(namespace: NamespaceState, row: ShardRecord) -> bool:
+    own = namespace.wakes.by_key.get(row.key)
+    if own is None or own.at_ms is None or namespace.info.standby_epoch:
+        return False
+    return own.at_ms < (row.asleep_until_ms or 0)
+
+
 def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
     namespace, rows = ctx.namespace, {row.key: row for row in ctx.body.shards}
     created = preferred = owned_elsewhere = expired_parks = 0
@@ -316,6 +323,7 @@ def _import_effect(ctx: RequestContext[ImportRequest]) -> ImportResponse:
             bool(row.pin) and has_expired(row.pin_until_ms, at_ms) for row in rows.values()
         ),
         expired_parks=expired_parks,
+        earlier_wakes=sum(_keeps_earlier_wake(namespace, row) for row in rows.values()),
     )
 
 

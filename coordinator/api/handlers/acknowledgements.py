@@ -1,6 +1,6 @@
 """The handler for an executor's acknowledgements."""
 
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterator, Sequence
 from itertools import batched
 from math import ceil
 from typing import Final
@@ -10,13 +10,18 @@ from msgspec import UNSET
 
 from coordinator.api.dispatch.context import RequestContext
 from coordinator.api.handlers.executor_access import check_host_scope
-from coordinator.api.handlers.heartbeat_response import accepts_clean_stops, accepts_ends
+from coordinator.api.handlers.heartbeat_response import (
+    accepts_clean_stops,
+    accepts_ends,
+    keeps_wakes,
+)
 from coordinator.api.http.problems import refused
 from coordinator.api.http.query import check_keys
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
     ClaimRecord,
     CursorResponse,
+    FinishRecord,
 )
 from coordinator.core.commands import (
     Acknowledge,
@@ -28,6 +33,7 @@ from coordinator.core.commands import (
 )
 from coordinator.core.failures.trackers.unasked import is_first_assignment
 from coordinator.core.model.events import EVENTS_PER_KIND_MAX
+from coordinator.core.model.formats import KEPT_WAKES_FORMAT
 from coordinator.core.model.types import (
     Claim,
     NamespaceKind,
@@ -36,6 +42,8 @@ from coordinator.core.rules.retirement import is_kept
 
 ACKS_PER_ENTRY: Final = 1_000
 """The most claims of each kind in one log entry. A request has room for 40,000."""
+_CLOCK_LEAD_MS: Final = 1_000
+"""A smaller lead of the leader's clock may be the request's time on the way."""
 
 
 async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
@@ -67,7 +75,7 @@ async def acks(ctx: RequestContext[AcksRequest]) -> web.Response:
             await _acknowledge(ctx, batch, *(([], []) if batch.start else last))
     kept: list[str] = []
     for batch in _batches(body.finished, body.idle):
-        kept += await _end_shards(ctx, body.finished[batch], is_idle=False, is_finished=True)
+        kept += await _end_finished_shards(ctx, body.finished[batch])
         idle = body.idle[batch]
         if body.only_new:
             kept += [claim.key for claim in idle if not _is_new(ctx, claim.key)]
@@ -108,7 +116,8 @@ def _clean_stops(ctx: RequestContext[AcksRequest]) -> list[Claim]:
 
 
 def _confirmed_ends(ctx: RequestContext[AcksRequest]) -> list[ConfirmedEnd]:
-    now_ms = ctx.app.clock.wall_ms() + 1  # rounded up, so that no key wakes before its time
+    now_ms = _earlier_clock_ms(ctx) + 1  # rounded up, so that no key wakes before its time
+    takes_missing = keeps_wakes(ctx.app)
     return [
         ConfirmedEnd(
             end.key,
@@ -116,9 +125,16 @@ def _confirmed_ends(ctx: RequestContext[AcksRequest]) -> list[ConfirmedEnd]:
             now_ms + ceil(1000 * end.wake_in_s) if isinstance(end.wake_in_s, float) else None,
             end.used_ms,
             keeps_wake=end.wake_in_s is UNSET,
+            misses_state=end.is_missing and takes_missing and not _is_new(ctx, end.key),
         )
         for end in (ctx.body.ends if accepts_ends(ctx.app) else ())
     ]
+
+
+def _earlier_clock_ms(ctx: RequestContext[AcksRequest]) -> int:
+    """Nobody knows which clock is right. An early wake is harmless, and a late one is not."""
+    own_ms, executors_ms = ctx.app.clock.wall_ms(), ctx.body.now_ms
+    return executors_ms if 0 < executors_ms <= own_ms - _CLOCK_LEAD_MS else own_ms
 
 
 async def _acknowledge(
@@ -136,6 +152,8 @@ async def _acknowledge(
         never_started = ctx.app.leader.shard_reports.record_timeouts(
             name, ctx.executor, timeouts, can_replicate=accepts_ends(ctx.app)
         )
+    unanswered = (end.key for end in ends if end.keeps_wake)
+    ctx.app.leader.shard_reports.log_unanswered_wakes(name, ctx.executor, unanswered)
     command = Acknowledge(
         namespace=name,
         executor=ctx.executor,
@@ -166,42 +184,61 @@ async def _record_failed_stops(ctx: RequestContext[AcksRequest]) -> None:
         )
 
 
+async def _end_finished_shards(
+    ctx: RequestContext[AcksRequest], claims: list[FinishRecord]
+) -> list[str]:
+    kept: list[str] = []
+    for wake in dict.fromkeys(claim.wake for claim in claims):
+        same = [claim for claim in claims if claim.wake == wake]
+        kept += await _end_shards(ctx, same, confirms=wake == "confirm", cancels=wake == "cancel")
+    return kept
+
+
 async def _end_idle_shards(
     ctx: RequestContext[AcksRequest], claims: list[ClaimRecord]
 ) -> list[str]:
-    namespace, is_early = ctx.namespace, ctx.body.is_early
-    if ctx.body.confirms_ends and not accepts_ends(ctx.app):
+    namespace, confirms = ctx.namespace, ctx.body.confirms_ends
+    if confirms and not accepts_ends(ctx.app):
         return [claim.key for claim in claims]
     if namespace.info.policy.idle_shard_ttl_s is not None:
-        return await _end_shards(ctx, claims, is_idle=True, is_early=is_early)
+        return await _end_shards(ctx, claims, confirms=confirms, is_idle=True)
     # The executor has its own timeout. The rule for idle shards needs the policy's, so the
-    # temporary ones end as finished.
+    # temporary ones end by the rule for finished shards.
     temporary = [claim for claim in claims if claim.key in namespace.temporary]
     declared = [claim.key for claim in claims if claim.key not in namespace.temporary]
-    return declared + await _end_shards(ctx, temporary, is_idle=False, is_early=is_early)
+    return declared + await _end_shards(ctx, temporary, confirms=confirms, is_own_timeout=True)
 
 
 async def _end_shards(
     ctx: RequestContext[AcksRequest],
-    claims: list[ClaimRecord],
+    claims: Sequence[ClaimRecord | FinishRecord],
     *,
-    is_idle: bool,
-    is_early: bool = False,
-    is_finished: bool = False,
+    confirms: bool,
+    cancels: bool = False,
+    is_idle: bool = False,
+    is_own_timeout: bool = False,
 ) -> list[str]:
     """Begin to retire shards, and return the keys of those that are exempt."""
     if not claims:
         return []
+    with_wakes = [claim.key for claim in claims if claim.key in ctx.namespace.wakes.by_key]
+    if with_wakes:
+        await ctx.app.store.use_format_if_readable(KEPT_WAKES_FORMAT)
+    if not (confirms or cancels):
+        reports = ctx.app.leader.shard_reports
+        reports.log_unanswered_wakes(ctx.namespace_name, ctx.executor, with_wakes)
     command = EndShards(
         namespace=ctx.namespace_name,
         executor=ctx.executor,
         incarnation=ctx.body.incarnation,
         claims=tuple(Claim(claim.key, claim.epoch) for claim in claims),
         is_idle=is_idle,
-        needs_confirmation=ctx.body.confirms_ends and not is_finished,
-        cancels_wakes=is_finished and any(c.key in ctx.namespace.wakes.by_key for c in claims),
+        needs_confirmation=confirms,
+        cancels_wakes=cancels and bool(with_wakes),
+        is_own_timeout=is_own_timeout and keeps_wakes(ctx.app),
         at_ms=ctx.app.clock.wall_ms(),
     )
+    is_early = ctx.body.is_early and (is_idle or is_own_timeout)
     outcome = await ctx.app.leader.shard_reports.end_shards(command, is_early=is_early)
     if isinstance(outcome, Refused):
         raise refused(outcome)

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from coordinator.api.dispatch.context import AppContext
 from coordinator.api.schemas.data_plane import ClaimRecord, HeartbeatResponse
 from coordinator.core.failures.decisions.readiness import backoff_cause, count_regressions
-from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, WAKES_FORMAT
+from coordinator.core.model.formats import CLEAN_STOPS_FORMAT, KEPT_WAKES_FORMAT, WAKES_FORMAT
 from coordinator.core.model.types import CallKeys, ExecutorStatus, NamespaceKind
 from coordinator.core.model.wakes import ASLEEP_MAX
 from coordinator.core.moves.decisions.idle_places import needs_room
@@ -44,6 +44,11 @@ def accepts_ends(app: AppContext) -> bool:
     return app.store.consensus.format_for_all >= WAKES_FORMAT
 
 
+def keeps_wakes(app: AppContext) -> bool:
+    """Whether every node keeps a wake until an owner has answered it."""
+    return app.store.consensus.format_for_all >= KEPT_WAKES_FORMAT
+
+
 def heartbeat_response(
     app: AppContext, heartbeat: Heartbeat, result: HeartbeatResult
 ) -> HeartbeatResponse:
@@ -62,6 +67,9 @@ def heartbeat_response(
         term=result.term,
         accepts_clean_stops=accepts_clean_stops(app),
         accepts_ends=accepts_ends(app),
+        keeps_wakes=keeps_wakes(app),
+        now_ms=app.clock.wall_ms(),
+        is_fixed=state.info.kind is NamespaceKind.FIXED or UNSET,
         wakes_are_full=state.wakes.asleep_count >= ASLEEP_MAX or UNSET,
         on_lease_loss=policy.on_lease_loss,
         not_renewed=result.not_renewed,

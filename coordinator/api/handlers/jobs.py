@@ -15,6 +15,8 @@ from coordinator.api.schemas.jobs import JobProgress, JobsRequest, JobsResponse,
 from coordinator.core.commands import Applied, RecordJobs, Refused
 from coordinator.core.failures.trackers.unasked import is_first_assignment
 from coordinator.core.model.jobs import repeats_failed_run
+from coordinator.core.model.wakes import Wake
+from coordinator.core.moves.trackers.outdated_wakes import OutdatedWakes, Schedules
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.job_runs import Run, RunRequests
 
@@ -42,6 +44,7 @@ async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
     tracker.record_unstored(namespace, ctx.executor, unstored, now_ms)
     if ctx.executor in namespace.executors:
         tracker.record_lateness(ctx.executor, body.late_s, app.clock.monotonic())
+    _record_schedules(ctx, namespace, view[1].outdated_wakes, now_ms)
     records = [
         JobProgress.of(key, record)
         for key in body.read
@@ -49,22 +52,38 @@ async def sync(ctx: RequestContext[JobsRequest]) -> web.Response:
     ]
     interval_s = max(INTERVAL_MIN_S, len(namespace.executors) / BATCHES_PER_S)
     runs = _exchange_runs(ctx, namespace, tracker.runs)
-    used_ms = dict(_last_uses(namespace, body.read))
+    woken = dict(_due_wakes(namespace, body.read))
     return ctx.respond(
         JobsResponse(
-            now_ms=now_ms, interval_s=interval_s, records=records, runs=runs, used_ms=used_ms
+            now_ms=now_ms,
+            interval_s=interval_s,
+            records=records,
+            runs=runs,
+            used_ms={  # after another owner, the last use is unknown
+                key: wake.used_ms
+                for key, wake in woken.items()
+                if wake.used_ms and is_first_assignment(namespace.shards[key])
+            },
+            woken_ms={key: wake.at_ms for key, wake in woken.items() if wake.at_ms},
         )
     )
 
 
-def _last_uses(namespace: NamespaceState, keys: Iterable[str]) -> Iterator[tuple[str, int]]:
-    """After an early lookup or another owner, the last use is unknown."""
+def _record_schedules(
+    ctx: RequestContext[JobsRequest], namespace: NamespaceState, wakes: OutdatedWakes, now_ms: int
+) -> None:
+    body = ctx.body
+    report = Schedules(now_ms, body.due_by_ms, body.stored_jobs)
+    if body.due_by_ms and wakes.record(namespace, body.incarnation, report):
+        ctx.app.leader.wake(ctx.namespace_name)
+
+
+def _due_wakes(namespace: NamespaceState, keys: Iterable[str]) -> Iterator[tuple[str, Wake]]:
+    """Yield the wakes of the shards that no early lookup has started."""
     for key in keys:
         wake, shard = namespace.wakes.by_key.get(key), namespace.shards.get(key)
-        if wake is None or shard is None or not is_first_assignment(shard):
-            continue
-        if wake.used_ms and (wake.at_ms or 0) <= shard.since_ms:
-            yield key, wake.used_ms
+        if wake is not None and shard is not None and (wake.at_ms or 0) <= shard.since_ms:
+            yield key, wake
 
 
 def _exchange_runs(

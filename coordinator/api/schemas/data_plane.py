@@ -53,6 +53,11 @@ class HeartbeatResponse(Struct, kw_only=True):
     accepts_ends: bool = False
     """Acknowledgements may include `confirms_ends` and `ends`. False until every node has been
     upgraded."""
+    keeps_wakes: bool = False
+    """Requests may include `wake`, `is_missing`, `now_ms` and `due_by_ms`. False until
+    every node has been upgraded."""
+    now_ms: int = 0  #: The leader's clock in Unix milliseconds.
+    is_fixed: bool | UnsetType = UNSET  #: True in a fixed namespace, whose shards never end.
     wakes_are_full: bool | UnsetType = UNSET
     """True if no more keys can sleep. Do not report an idle shard that needs a wake."""
     accepts_requests: bool = False  #: A heartbeat may include `requests`.
@@ -166,9 +171,22 @@ class EndRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_
     epoch: Epoch  #: The epoch from the assignment.
     wake_in_s: Annotated[float, Meta(ge=0, le=1e9)] | UnsetType | None = UNSET
     """In how many seconds the key must run again, or null for never. If it is omitted, an earlier
-    owner's wake stays, unless it was due."""
+    owner's wake stays. One that was due is repeated, for 11 days."""
     used_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """The shard's last use in Unix milliseconds. The `jobs` route returns it after the wake."""
+    is_missing: bool = False
+    """Without `wake_in_s`: the key's state was not found, which may pass. If the shard has had an
+    earlier assignment, the key is treated as if it had a due wake. It needs `keeps_wakes`."""
+
+
+class FinishRecord(Struct, frozen=True, gc=False, forbid_unknown_fields=True, omit_defaults=True):
+    """A running shard to retire."""
+
+    key: ShardKey  #: Shard key.
+    epoch: Epoch  #: The epoch from the assignment.
+    wake: Literal["cancel", "keep", "confirm"] = "cancel"
+    """With `keep`, the key's wake stays or is repeated. With `confirm`, the shard runs again unless
+    you list it in `ends`. Both need `keeps_wakes`."""
 
 
 class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -179,7 +197,7 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     prepared: list[ClaimRecord] = []  #: Shards that have warmed up.
     failed: list[FailedClaim] = []  #: Shards that failed to start or warm up.
     idle: list[ClaimRecord] = []  #: Running shards to retire, unused for `idle_shard_ttl_s`.
-    finished: list[ClaimRecord] = []  #: Running shards to retire, because their work is done.
+    finished: list[FinishRecord] = []  #: Running shards to retire, because their work is done.
     failed_stops: Annotated[list[FailedStopRecord], Meta(max_length=1000)] = []
     """Recorded as `stop_failed` events, also for a closed incarnation. This releases nothing."""
     clean_stops: list[ClaimRecord] = []
@@ -192,6 +210,9 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Keep the `idle` shards that have had an earlier assignment."""
     confirms_ends: bool = False
     """Each `idle` shard runs again unless you list it in `ends`. It needs `accepts_ends`."""
+    now_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
+    """Your clock in Unix milliseconds. If the leader's is a second or more ahead, each `wake_in_s`
+    counts from this time. It needs `keeps_wakes`."""
     ends: list[EndRecord] = []
     """Confirms the ends of idle shards. This releases nothing, so send it with `released`."""
 

@@ -65,6 +65,9 @@ class JobsRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     late_s: Measurement = 0.0  #: How long the most overdue run has waited to begin.
     runs: Annotated[tuple[RequestedRun, ...], _BATCH] = ()
     """The requested runs that were offered or have changed."""
+    due_by_ms: Annotated[dict[JobName, UnixMs], Meta(max_length=JOBS_MAX)] = {}
+    """For each job that wakes keys, a time by which it is due for every key. The leader wakes the
+    keys that owe it and would sleep for longer. It needs `keeps_wakes`."""
 
 
 class JobsResponse(Struct, frozen=True, kw_only=True):
@@ -76,3 +79,5 @@ class JobsResponse(Struct, frozen=True, kw_only=True):
     runs: list[RequestedRun] = []  #: Requested runs, offered to the owner of their shards.
     used_ms: dict[str, int] = {}
     """For the shards in `read` that their wake has just created, the `used_ms` of their end."""
+    woken_ms: dict[str, int] = {}
+    """For the shards in `read` whose wake was due when they were assigned, its time."""

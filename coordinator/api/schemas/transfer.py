@@ -153,3 +153,4 @@ class ImportResponse(Struct, frozen=True, kw_only=True):
     pinned: dict[str, PinnedTotal] = {}
     """In a preview with ceilings, the totals by pin target, including the earlier batches."""
     expired_parks: int = 0  #: Number of parks that are skipped because they have expired.
+    earlier_wakes: int = 0  #: Number of keys that keep their own, earlier wake.

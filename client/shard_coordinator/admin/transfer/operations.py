@@ -389,6 +389,7 @@ async def import_shards(
         room=previews[-1].room,
         expired_pins=sum(preview.expired_pins for preview in previews),
         expired_parks=sum(preview.expired_parks for preview in previews),
+        earlier_wakes=sum(preview.earlier_wakes for preview in previews),
     )
     if result.created > result.room:
         detail = f"{result.created} new shards, but max_shards leaves room for {result.room}"

@@ -33,6 +33,7 @@ class ImportReport(Struct, frozen=True):
     room: int  # how many new shards `max_shards` allowed before the import
     expired_pins: int = 0  # pins that were skipped
     expired_parks: int = 0  # parks that were skipped
+    earlier_wakes: int = 0  # keys that keep their own, earlier wake
 
 
 class Progress(Struct, frozen=True):

@@ -8,7 +8,7 @@ from shard_coordinator.asgi.base.counts import RequestCounts
 from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send, is_write
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond
-from shard_coordinator.asgi.rejection import as_rejection, is_unknown_key, respond_rejected
+from shard_coordinator.asgi.rejection import as_rejection, finish_if_unknown, respond_rejected
 from shard_coordinator.asgi.serving.stored_response import (
     NO_KEYS,
     UNAVAILABLE,
@@ -118,8 +118,8 @@ class StoredKeys:
                     self._wake_states.keep(shard, stored)
                 yield stored
         except Exception as error:
-            if not (is_loaded or shard.activity.is_kept()) and is_unknown_key(error):
-                shard.finish()  # or the failed run would wake it for ever
+            if not (is_loaded or shard.activity.is_kept()) and (rejection := as_rejection(error)):
+                finish_if_unknown(shard, rejection)  # or the failed run would wake it for ever
             raise
 
     def _shard_of(self, key: str) -> str:

@@ -6,7 +6,7 @@ from typing import Any, Final
 
 from shard_coordinator._support.contexts import executor_context
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator.asgi.rejection import is_unknown_key
+from shard_coordinator.asgi.rejection import Reject, as_rejection, is_unknown_key, wake_answer_for
 from shard_coordinator.executor.shards.wakes import WakeAnswer
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored import Stored
@@ -28,7 +28,7 @@ class WakeStates:
     def __init__(self, stored: Stored[Any]) -> None:
         self._stored: Final = stored
         self._kept: Final[dict[Shard, StoredValue[Any]]] = {}
-        self._loads: Final[dict[Shard, asyncio.Task[bool]]] = {}
+        self._loads: Final[dict[Shard, asyncio.Task[Reject | None]]] = {}
         self._error_log: Final = LogThrottle(_LOG_S)
 
     def keep(self, shard: Shard, value: StoredValue[Any]) -> None:
@@ -48,20 +48,20 @@ class WakeStates:
         if (found := own_value(self._stored, shard)) is not None:
             return found[0]
         load = self._loads.get(shard)
-        if load is not None and load.done() and not load.cancelled() and not load.result():
-            raise WakeAnswer(None)
+        if load is not None and load.done() and not load.cancelled() and load.result():
+            raise wake_answer_for(shard, load.result())
         if load is None or load.done():
             self._loads[shard] = asyncio.create_task(self._load(shard), context=executor_context())
         raise WakeAnswer(0.0)
 
-    async def _load(self, shard: Shard) -> bool:
-        """Return False if the key does not exist."""
+    async def _load(self, shard: Shard) -> Reject | None:
+        """Return the rejection if the key does not exist."""
         try:
             async with use_for_job(self._stored, shard) as value:
                 self.keep(shard, value)
         except Exception as error:  # noqa: BLE001 - user code; the shard stays, and asks again
-            if is_unknown_key(error):
-                return False
+            if is_unknown_key(rejection := as_rejection(error)):
+                return rejection
             if self._error_log.allows(shard.activity.clock()):
                 _log.warning("wake_in_failed shard=%r error=%r", shard.key, error)
-        return True
+        return None

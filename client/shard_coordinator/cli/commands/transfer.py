@@ -231,6 +231,11 @@ async def import_(session: Session, *, file: BinaryIO, join_timeout: float) -> N
         print_status(f"warning: skipping {counted(report.expired_pins, 'expired pin')}")
     if report.expired_parks:
         print_status(f"warning: skipping {counted(report.expired_parks, 'expired park')}")
+    if report.earlier_wakes:
+        print_status(
+            f"warning: not postponing {counted(report.earlier_wakes, 'wake')}, because the earlier"
+            " time wins; to hold a key back, park it with `shardctl shard drain`"
+        )
     if report.owned_elsewhere:
         print_status(f"warning: {report.owned_elsewhere} already run elsewhere and stay there")
     if report.absent_executors:

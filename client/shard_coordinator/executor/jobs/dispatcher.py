@@ -21,7 +21,6 @@ from shard_coordinator.executor.jobs.run_queue import RunQueue
 from shard_coordinator.executor.jobs.tenants import Tenant
 from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.ownership.load import LoadRecorder
-from shard_coordinator.ownership.shard import Shard
 
 _POSTPONE_MS: Final = 1_000  # while a shard is about to move, restarts, or lacks a first record
 _BACKLOG_RATIO: Final = 0.1  # of its period; a run that has waited less is only part of a burst
@@ -40,7 +39,7 @@ class Dispatcher:
         load: JobLoad,
         pacer: Pacer,
         recorder: LoadRecorder | None,
-        on_begin: Callable[[Shard], object],
+        on_begin: Callable[[Attempt], object],
     ) -> None:
         self._tenants, self._queue, self._records = tenants, queue, records
         self._results, self._load = results, load
@@ -158,7 +157,7 @@ class Dispatcher:
         zone = UTC if job.schedule is None else job.schedule.zone
         attempt = Attempt(definition, run, job.begin(now_ms), now_ms, self._load.slots, zone=zone)
         self._results.record_begin(job, attempt)
-        self._on_begin(run.handle)
+        self._on_begin(attempt)
         on_end = partial(self._results.record_end, job, attempt)
         self._start(job, attempt, partial(self._fail, job), on_end)
 
@@ -193,6 +192,8 @@ class Dispatcher:
         self._with_slot.discard(job)
         attempt = self._running.pop(job)
         record()
+        if attempt.shard.activity.waking_run is attempt:
+            attempt.shard.activity.waking_run = None
         if not (job.definition.wakes or isinstance(attempt, Check)):
             attempt.shard.activity.touch()
         attempt.shard.activity.end_save(attempt)

@@ -3,17 +3,38 @@
 A job is owed until it has succeeded for a due time after the shard's last use. A job's own runs are
 no use, or each would owe the next. The coordinator keeps the last use while the key is asleep. In
 any doubt, as after a move, the shard's start counts as its last use.
+
+The leader's clock may step back, as after an election. So a use is dated no earlier than the due
+times that have run before it. It would otherwise look as if one of those runs had covered it.
 """
 
 import logging
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
-from shard_coordinator.executor.jobs.progress import ShardJob
+from shard_coordinator.executor.jobs import record_errors
+from shard_coordinator.executor.jobs.progress import CLOCK_SKEW_MS, ShardJob
+from shard_coordinator.executor.jobs.records import Start
 from shard_coordinator.executor.jobs.tenants import Tenant
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.wire.protocol import JobProgress
 
 _log: Final = logging.getLogger("shard_coordinator.jobs")
+
+
+def new_jobs_begin_ms(former: Iterable[JobProgress], start: Start) -> int:
+    """Return when a shard's new jobs with wakes begin, given the records of the jobs that are gone.
+
+    A key wakes just after a due time, so a job that was renamed or split while it slept would skip
+    that run. If the wake was for a job that is gone, the new ones begin just before its due time.
+    """
+    times_ms = (
+        record.next_ms - 1
+        for record in (former if start.woken_ms else ())
+        if record.next_ms <= min(start.at_ms, start.woken_ms + CLOCK_SKEW_MS)
+        and (record.next_ms >= start.woken_ms - CLOCK_SKEW_MS or record_errors.is_failing(record))
+    )
+    return max(times_ms, default=start.at_ms)
 
 
 class OwedRuns:
@@ -30,9 +51,19 @@ class OwedRuns:
         """Ignore the uses of the shard's own start."""
         self._counted_at.setdefault(shard.key, shard.activity.asked_at)
 
-    def resume(self, shard: Shard, used_ms: int) -> None:
-        """Take the last use before this run."""
-        self._used_ms.setdefault(shard.key, used_ms)
+    def resume(self, shard: Shard, started_ms: int, used_ms: int) -> None:
+        """Take the last use before this run, or 0, once the shard's jobs are planned."""
+        latest_ms = self._after_runs(shard.key, started_ms)
+        self._used_ms.setdefault(shard.key, min(used_ms or latest_ms, latest_ms))
+
+    def follow_clock(self) -> None:
+        """Date back the uses under a clock that was ahead, or runs would be owed until then."""
+        now_ms = self._now_ms()
+        for key, used_ms in self._used_ms.items():
+            self._used_ms[key] = min(used_ms, self._after_runs(key, now_ms))
+
+    def _after_runs(self, key: str, at_ms: int) -> int:
+        return max([at_ms, *(job.record.due_ms for job in self._tenants[key].jobs)])
 
     def forget(self, key: str) -> None:
         """Drop a shard that has stopped."""
@@ -44,7 +75,8 @@ class OwedRuns:
         key, activity = shard.key, shard.activity
         if key in self._used_ms and (asked_at := activity.asked_at) > self._counted_at[key]:
             at_ms = self._now_ms() - int(1000 * (activity.clock() - asked_at))
-            self._used_ms[key], self._counted_at[key] = max(self._used_ms[key], at_ms), asked_at
+            self._used_ms[key] = max(self._used_ms[key], self._after_runs(key, at_ms))
+            self._counted_at[key] = asked_at
         return self._used_ms.get(key, 0)
 
     def wake_in_s(self, shard: Shard) -> float | None:

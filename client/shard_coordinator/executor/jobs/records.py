@@ -11,7 +11,7 @@ import logging
 import random
 from collections.abc import Callable, Collection, Iterable
 from itertools import islice
-from typing import Final, Protocol
+from typing import Final, NamedTuple, Protocol
 
 from shard_coordinator import errors
 from shard_coordinator.executor.components import Components
@@ -33,16 +33,27 @@ _LATE_INTERVAL_S: Final = 10.0  # between reports of lateness
 _LOG_EVERY: Final = 100  # failed requests
 
 
+class Start(NamedTuple):
+    """The times that are known about a shard's start, on the leader's clock."""
+
+    at_ms: int
+    used_ms: int
+    """The last use before it, or 0."""
+    woken_ms: int
+    """The time of the key's wake if that was due, or 0."""
+
+
 class Reader(Protocol):
     """What `JobRecords` needs of the scheduler."""
 
     def late_s(self) -> float:
         """Return how long the most overdue run has waited."""
 
-    def resume(
-        self, shard: Shard, records: dict[str, JobProgress], started_ms: int, used_ms: int
-    ) -> None:
-        """Plan a shard's jobs, given their records by name, and its last use or 0."""
+    def due_by_ms(self) -> dict[str, int]:
+        """Return by when each job that wakes keys is due for any key."""
+
+    def resume(self, shard: Shard, records: dict[str, JobProgress], start: Start) -> None:
+        """Plan a shard's jobs, given their records by name."""
 
     def take_request(self, offer: RequestedRun) -> None:
         """Queue a run that an operator has requested."""
@@ -171,6 +182,7 @@ class JobRecords:
             read=[shard.key for shard in shards],
             late_s=self._reader.late_s(),
             runs=list(islice(self._unreported.values(), _RUNS_MAX)),
+            due_by_ms=self._reader.due_by_ms(),
         )
         call, sent_at = (
             calls.jobs(self._profile.namespace, self._profile.name, request),
@@ -217,7 +229,8 @@ class JobRecords:
             known = [*by_key.get(shard.key, ()), *self._unwritten.get(shard.key, {}).values()]
             latest = {one.job: one for one in sorted(known, key=attempt_order)}
             started_ms = int(1000 * self._unread.pop(shard) + self._offset_ms)
-            self._reader.resume(shard, latest, started_ms, response.used_ms.get(shard.key, 0))
+            used_ms, woken_ms = response.used_ms.get(shard.key), response.woken_ms.get(shard.key)
+            self._reader.resume(shard, latest, Start(started_ms, used_ms or 0, woken_ms or 0))
 
     def _confirm(self, batch: Iterable[JobProgress]) -> None:
         for record in batch:

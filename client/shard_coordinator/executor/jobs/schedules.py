@@ -56,6 +56,10 @@ class Every:
         """Return the first due time after `at_ms`."""
         return self.latest(key, at_ms) + self.period_ms
 
+    def due_by(self, at_ms: int) -> int:
+        """Return a time by which every key has a due time after `at_ms`."""
+        return at_ms + self.period_ms
+
     first = latest
     """A new shard runs at once, for the period in which it arrives."""
 
@@ -92,6 +96,10 @@ class Cron:
             if (later_ms := self.after(key, due_ms + back_ms)) <= at_ms:
                 due_ms = later_ms
         return due_ms
+
+    def due_by(self, at_ms: int) -> int:
+        """Return a time by which every key has a due time after `at_ms`."""
+        return self.after("", at_ms)
 
     first = after
     """A new shard waits for the next due time."""

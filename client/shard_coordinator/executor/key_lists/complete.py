@@ -46,7 +46,7 @@ from shard_coordinator.executor.shards.events import TimePassed
 from shard_coordinator.network import proxies
 from shard_coordinator.ownership.participants import Participant
 from shard_coordinator.routing.router import Router
-from shard_coordinator.wire.protocol import EpochRef, Heartbeat, HeartbeatAnswer
+from shard_coordinator.wire.protocol import FinishRef, Heartbeat, HeartbeatAnswer
 
 _log: Final = logging.getLogger("shard_coordinator.keys")
 
@@ -289,13 +289,13 @@ class CompleteList(KeyFollower, Participant):
             "not in this executor's list, and can neither move nor end",
         )
         refs = [
-            EpochRef(key, assigned[key][0])
+            FinishRef(key, assigned[key][0])
             for key in waiting
             if key in self._reports.listed_nowhere and self._may_end(key, now)
         ]
         for start in range(0, len(refs), BATCH_MAX):
             batch = refs[start : start + BATCH_MAX]
-            answer = await self._retirements.request_end(batch, is_idle=False)
+            answer = await self._retirements.request_finish(batch)
             if answer is None:
                 return
             for ref in batch:

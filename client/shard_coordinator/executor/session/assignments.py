@@ -21,6 +21,7 @@ from shard_coordinator.executor.shards.events import (
     SetArrived,
 )
 from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.executor.shards.wakes import Wakes
 from shard_coordinator.network import calls, proxies
 from shard_coordinator.network.connection import NOT_MODIFIED, Connection, decoded_answer
 from shard_coordinator.network.retry import (
@@ -40,6 +41,7 @@ from shard_coordinator.wire.protocol import (
     EpochRef,
     FailedStart,
     FailedStop,
+    FinishRef,
 )
 
 _log: Final = logging.getLogger("shard_coordinator.assignments")
@@ -256,6 +258,7 @@ class AckSender:
         incarnation: Callable[[], str],
         timeouts_s: Callable[[str, int], tuple[float, float]],
         may_confirm: Callable[[], bool],
+        wakes: Wakes,
         clock: Callable[[], float],
         rng: random.Random,
         on_closed: Callable[[], object],
@@ -271,6 +274,7 @@ class AckSender:
         # failed stop precedes its release, so whoever waits for the release sees the failure.
         self._pending: dict[tuple[Outcome | str, str], Acknowledge | FailedStop] = {}
         self._may_confirm: Final = may_confirm
+        self._wakes: Final = wakes
         # Kept apart, so that each goes with its release, and does not take another's place.
         self._clean_stops: Final[dict[str, Acknowledge]] = {}
         self._ends: Final[dict[str, ConfirmedEnd]] = {}
@@ -367,12 +371,14 @@ class AckSender:
         def refs(outcome: Outcome) -> list[EpochRef]:
             return [EpochRef(ack.key, ack.epoch) for ack in steps if ack.outcome is outcome]
 
-        if finished := refs(Outcome.FINISHED):
+        finishes = (ack for ack in steps if ack.outcome is Outcome.FINISHED)
+        if finished := [FinishRef(ack.key, ack.epoch, ack.wake) for ack in finishes]:
             # A leader applies a request's releases first, which would move these shards.
             with contextlib.suppress(errors.Recovering, errors.Invalid):  # releases must not wait
                 await self._request(Acks(self._incarnation(), finished=finished))
             if len(finished) == len(batch):
                 return
+        ends = [self._end(ack) for ack in batch if isinstance(ack, ConfirmedEnd)]
         acks = Acks(
             incarnation=self._incarnation(),
             released=refs(Outcome.RELEASED),
@@ -380,7 +386,8 @@ class AckSender:
             failed=[self._failed_start(ack) for ack in steps if ack.outcome is Outcome.FAILED],
             failed_stops=failed_stops,
             clean_stops=refs(Outcome.STOPPED_CLEANLY),
-            ends=[self._end(ack) for ack in batch if isinstance(ack, ConfirmedEnd)],
+            ends=ends,
+            now_ms=self._wakes.clock_for_leader_ms() if ends else 0,
         )
         await self._request(acks)
 
@@ -394,7 +401,7 @@ class AckSender:
 
     def _end(self, end: ConfirmedEnd) -> EndRef:
         if end.wake_at is None:
-            return EndRef(end.key, end.epoch)
+            return EndRef(end.key, end.epoch, is_missing=end.is_missing)
         in_s = None if end.wake_at == math.inf else max(0.0, end.wake_at - self._clock())
         return EndRef(end.key, end.epoch, in_s, end.used_ms)
 

@@ -310,6 +310,7 @@ class HeartbeatSender:
         self.continues_on_loss = renewal.on_lease_loss == "continue"
         self._runner.stops.release_timeout_s = renewal.release_timeout_s or RELEASE_TIMEOUT_S
         self._runner.set_idle_ttl(renewal.idle_shard_ttl_s)
+        self._runner.ends.wakes.follow_leader(renewal)
         self._reports.schedule.set_interval(renewal.report_interval_s)
         if self._runner.jobs is not None:
             self._runner.jobs.follow_leader(renewal)

@@ -23,7 +23,7 @@ from shard_coordinator.network.connection import Connection, decoded_answer
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.lease import LeaseState
 from shard_coordinator.ownership.shard import Shard
-from shard_coordinator.wire.protocol import Acks, EpochRef
+from shard_coordinator.wire.protocol import Acks, EpochRef, FinishRef
 
 _log: Final = logging.getLogger("shard_coordinator.assignments")
 
@@ -113,6 +113,11 @@ class RetirementReporter:
         """Whether idle shards may end for others at the limit on their number."""
         is_state_stored = any(one.stores_all_state for one in self._runner.participants)
         return self._has_min_idle or (is_state_stored and bool(self._runner.idle_ttl_s))
+
+    @property
+    def ends_idle_shards(self) -> bool:
+        """Whether a timeout ends them, or the store of a web worker does."""
+        return bool(self.ttl_s) or any(one.stores_all_state for one in self._runner.participants)
 
     def make_room(self, keep: int) -> None:
         """End the least recently used shards beyond this number, if idle shards may end."""
@@ -211,11 +216,14 @@ class RetirementReporter:
         self._finished = {shard: at for shard, at in self._finished.items() if holds(shard)}
         due = [shard for shard, at in self._finished.items() if at <= now and self._is_done(shard)]
         batch = self.next_batch(sorted(due, key=lambda shard: shard.activity.idle_s))
-        answer = await self._send(batch, is_idle=False)
+        ends = self._runner.ends
+        refs = [FinishRef(shard.key, shard.epoch, ends.note_finish(shard)) for shard in batch]
+        answer = await self._send(batch, Acks(self._incarnation(), finished=refs))
         for shard in batch:
             self._finished[shard] = self._clock() + (_RETRY_S if answer is None else RELEASE_WAIT_S)
             if answer is not None and shard.key in answer.kept:
                 del self._finished[shard]
+                ends.withdraw_report(shard)
                 self._resume(shard, is_pinned=shard.key in answer.pinned)
             elif answer is not None:
                 self._runner.confirm_finish(shard)
@@ -311,9 +319,11 @@ class RetirementReporter:
             and not self._must_stay(shard)
             and shard.activity.close_if_idle(least_s, RELEASE_WAIT_S, is_early=is_early)
         ]
-        if self._runner.ends.wakes.are_accepted:
+        refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
+        acks = self._idle_report(refs, is_early=is_early, only_new=only_new)
+        if acks.confirms_ends:
             self._runner.ends.note_report(batch)
-        answer = await self._send(batch, is_idle=True, is_early=is_early, only_new=only_new)
+        answer = await self._send(batch, acks)
         kept = None if answer is None else answer.kept
         for shard in batch:
             if kept is None:
@@ -346,30 +356,29 @@ class RetirementReporter:
             return []
         return self._runner.stops.with_room(shards, self._reported, now)[:BATCH_MAX]
 
-    async def _send(
-        self, batch: list[Shard], *, is_idle: bool, is_early: bool = False, only_new: bool = False
-    ) -> Exemptions | None:
+    async def _send(self, batch: list[Shard], acks: Acks) -> Exemptions | None:
         if not batch:
             return Exemptions()
-        refs = [EpochRef(shard.key, shard.epoch) for shard in batch]
-        answer = await self.request_end(refs, is_idle=is_idle, is_early=is_early, only_new=only_new)
-        if answer is not None:
+        if (answer := await self._request(acks)) is not None:
             until = self._clock() + RELEASE_WAIT_S
             self._reported |= {shard: until for shard in batch if shard.key not in answer.kept}
         return answer
 
-    async def request_end(
-        self, refs: list[EpochRef], *, is_idle: bool, is_early: bool = False, only_new: bool = False
-    ) -> Exemptions | None:
+    def _idle_report(self, refs: list[EpochRef], *, is_early: bool, only_new: bool) -> Acks:
+        return Acks(
+            self._incarnation(),
+            idle=refs,
+            is_early=is_early,
+            only_new=only_new,
+            confirms_ends=self._runner.ends.wakes.are_accepted,
+        )
+
+    async def request_finish(self, refs: list[FinishRef]) -> Exemptions | None:
+        """Retire shards that have not started. Return those that stay, or None after a failure."""
+        return await self._request(Acks(self._incarnation(), finished=refs))
+
+    async def _request(self, acks: Acks) -> Exemptions | None:
         """Report shards. Return those that stay, or None if a retry may succeed."""
-        incarnation = self._incarnation()
-        if is_idle:
-            confirms = self._runner.ends.wakes.are_accepted
-            acks = Acks(
-                incarnation, idle=refs, is_early=is_early, only_new=only_new, confirms_ends=confirms
-            )
-        else:
-            acks = Acks(incarnation, finished=refs)
         call = calls.acks(self._profile.namespace, self._profile.name, acks)
         try:
             response = await self._connection.once(call, timeout_s=_TIMEOUT_S)
@@ -377,7 +386,7 @@ class RetirementReporter:
             return Exemptions(frozenset(answer.kept), frozenset(answer.pinned))
         except (errors.Invalid, errors.Conflict) as error:
             _log.warning("acks_refused executor=%s error=%s", self._profile.name, error)
-            return Exemptions(frozenset(ref.key for ref in refs))
+            return Exemptions(frozenset(ref.key for ref in acks.idle or acks.finished))
         except errors.ShardCoordinatorError as error:
             _log.info("acks_failed executor=%s error=%s", self._profile.name, error)
             return None

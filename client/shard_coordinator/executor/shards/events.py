@@ -197,6 +197,8 @@ class Acknowledge:
     epoch: int
     error: str = ""
     fence_epoch: int = 0
+    wake: Literal["cancel", "keep"] = "cancel"
+    """What a finish does with the key's wake."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -206,8 +208,10 @@ class ConfirmedEnd:
     key: str
     epoch: int
     wake_at: float | None
-    """On the lease clock, and infinite for never. None if the program has no wakes."""
+    """On the lease clock, and infinite for never. None if the program has no answer."""
     used_ms: int = 0
+    is_missing: bool = False
+    """Whether that is because the key's state was not found."""
 
 
 Action = Prepare | Start | Adopt | Revoke | Stop | Resume | Acknowledge

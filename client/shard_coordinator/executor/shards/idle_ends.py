@@ -23,7 +23,8 @@ from typing import Final, NamedTuple
 
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator.executor.shards.events import ConfirmedEnd
-from shard_coordinator.executor.shards.wakes import Wakes, WakeSource
+from shard_coordinator.executor.shards.wakes import FinishWake, Wakes, WakeSource
+from shard_coordinator.ownership.finishes import Finish
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.assignments")
@@ -36,7 +37,8 @@ _UNCLEAN_KEYS_MAX: Final = 65_536  # a key that is forgotten starts once more
 
 
 class _Answer(NamedTuple):
-    wake_at: dict[WakeSource, float]
+    wake_at: dict[WakeSource, float | None]
+    """None if the source has not found the key's state."""
     used_ms: int
 
 
@@ -62,6 +64,12 @@ class IdleEnds:
         """Note that these closed shards are about to be reported."""
         self._reported_at.update(dict.fromkeys(shards, self._clock()))
 
+    def note_finish(self, shard: Shard) -> FinishWake:
+        """Note that a finished shard is about to be reported, and return what that asks for."""
+        if (wake := self.wakes.at_finish(shard)) == "confirm":
+            self.note_report([shard])
+        return wake
+
     def withdraw_report(self, shard: Shard) -> None:
         """Never confirm the shard's last report: it was refused, or a job has run since."""
         self._reported_at.pop(shard, None)
@@ -79,7 +87,8 @@ class IdleEnds:
         if activity.asked_at < reported_at:
             wake_at = {source: self._wake_at(shard, source) for source in self.wakes.sources}
             self._answers[shard] = _Answer(wake_at, self.wakes.used_ms(shard))
-            self.on_end(shard)
+            if not shard.is_finished:
+                self.on_end(shard)
             if not wake_at:
                 confirm = partial(self.note_stop, shard, is_clean=False, has_failed=False)
                 asyncio.get_running_loop().call_later(_STOP_WAIT_S, confirm)
@@ -97,9 +106,13 @@ class IdleEnds:
         if (answer := self._answers.pop(shard, None)) is None:
             return
         count = self._unclean_ends.pop(shard.key, 0)
-        wake_at = min(answer.wake_at.values(), default=None)
-        if shard.is_finished:
+        times = [at for at in answer.wake_at.values() if at is not None]
+        wake_at = min(times, default=None)
+        if shard.is_finished and self.wakes.at_finish(shard) == "cancel":
             self._confirm(ConfirmedEnd(shard.key, shard.epoch, math.inf))
+        elif len(times) < len(answer.wake_at):
+            is_missing = self.wakes.are_kept  # an older node would reject the field
+            self._confirm(ConfirmedEnd(shard.key, shard.epoch, None, is_missing=is_missing))
         elif is_clean or wake_at is None:
             self._confirm(ConfirmedEnd(shard.key, shard.epoch, wake_at, answer.used_ms))
         elif not count or shard.last_stop_was_clean:
@@ -119,5 +132,9 @@ class IdleEnds:
             hint = f"its stop was not clean, so it runs again {when}"
             _log.warning("shard_cannot_sleep shard=%r hint=%s", shard.key, hint)
 
-    def _wake_at(self, shard: Shard, source: WakeSource) -> float:
-        return self.wakes.ask(shard, source) + self._clock()
+    def _wake_at(self, shard: Shard, source: WakeSource) -> float | None:
+        activity = shard.activity
+        was_found = activity.has_only_refused is False  # by a request that was in progress
+        is_missing = shard.is_finished and activity.finish is Finish.MISSING and not was_found
+        in_s = None if is_missing else self.wakes.ask(shard, source)
+        return None if in_s is None else in_s + self._clock()

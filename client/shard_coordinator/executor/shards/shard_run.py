@@ -23,6 +23,7 @@ from shard_coordinator.executor.runs.run import Run
 from shard_coordinator.executor.runs.scope import Scope
 from shard_coordinator.executor.shards.failures import FailureLog
 from shard_coordinator.executor.shards.work import Step, WorkWait, WorkWaits
+from shard_coordinator.ownership.finishes import Finish
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.shard import LEASE_ENDED, HandleState, Shard
 from shard_coordinator.wire.protocol import HeartbeatAnswer, JobReport
@@ -163,6 +164,8 @@ class ShardRun:
         activity.touch()
         if activity.finished_at is not None:
             activity.finished_at = self._clock() + _SERVE_ONCE_S
+            if activity.finish is Finish.DONE:
+                activity.finish = Finish.DURING_START
 
     async def _start_run(self) -> None:
         """Load the state unless it is open, and then start the other code."""

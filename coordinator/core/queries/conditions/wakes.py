@@ -32,7 +32,7 @@ def late_wakes(seen: Observation) -> Iterator[Finding]:
     elif len(namespace.shards) >= namespace.info.policy.max_shards:
         yield Finding(f"{late}: the namespace has reached max_shards.", "wakes_lack_room")
     else:
-        yield Finding(f"{late}: they wait for the starts of other shards.", "wakes_queued")
+        yield Finding(f"{late}: they wait for other shards to start or end.", "wakes_queued")
 
 
 def full_wakes(seen: Observation) -> Iterator[Finding]:

@@ -263,11 +263,11 @@ async def test_a_shard_that_the_leader_keeps_is_not_offered_again(web_worker, mo
     async with web_worker() as (fleet, _):
         retirements, offered = fleet.processes["a"].executor._components.retirements, []
 
-        async def request_end(refs, *, send=retirements.request_end, **options):
-            offered.extend(ref.key for ref in refs)
-            return await send(refs, **options)
+        async def request(acks, *, send=retirements._request):
+            offered.extend(ref.key for ref in acks.idle)
+            return await send(acks)
 
-        monkeypatch.setattr(retirements, "request_end", request_end)
+        monkeypatch.setattr(retirements, "_request", request)
         await fleet.cluster.declare(*"abcd")
         fleet.processes["a"].other = 80 * MIB
         await asyncio.sleep(20)
@@ -311,9 +311,9 @@ async def test_the_ceiling_is_logged_and_has_gauges(web_worker, caplog):
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize(("policy_ttl_s", "reason"), [(None, "finished"), (600, "idle")])
+@pytest.mark.parametrize("policy_ttl_s", [None, 600])
 async def test_early_ends_are_counted_apart_and_logged_once_a_minute(
-    web_worker, caplog, policy_ttl_s, reason
+    web_worker, caplog, policy_ttl_s
 ):
     async with web_worker() as (fleet, serving):
         await fleet.cluster.operator().change_policy("test", {"idle_shard_ttl_s": policy_ttl_s})
@@ -325,7 +325,7 @@ async def test_early_ends_are_counted_apart_and_logged_once_a_minute(
         await asyncio.sleep(620)
         assert fleet.running == {"declared"}
         assert await read_metric(fleet.cluster, "shards_ended_early_total") == early
-        assert await read_metric(fleet.cluster, "shards_ended_total", reason=reason) == 280
+        assert await read_metric(fleet.cluster, "shards_ended_total", reason="idle") == 280
     assert caplog.text.count("shards_ended_early") == 2
 
 

@@ -258,8 +258,8 @@ async def test_a_distant_time_is_accepted(answer, wakes):
         assert service.namespace.wakes.asleep_count == wakes
 
 
-@pytest.mark.parametrize(("answer", "warnings"), [(1.8e9, 1), (3650 * 86_400, 0), (math.inf, 0)])
-async def test_a_unix_time_in_place_of_seconds_is_logged(answer, warnings, caplog):
+@pytest.mark.parametrize(("answer", "warnings"), [(1e9, 1), (3650 * 86_400, 0), (math.inf, 0)])
+async def test_a_time_beyond_28_years_is_logged(answer, warnings, caplog):
     async with outbox_service(wakes=True) as service:
         service.next_message = lambda *_: answer
         await fall_asleep(service, "k", "l")

@@ -40,7 +40,7 @@ def test_a_wave_slows_down_while_its_shards_wait_for_their_start():
 
 def test_keys_stay_asleep_without_room_or_an_open_executor():
     state, _, soft = sleeping(5, max_shards=2)
-    assert [woken(state, soft, now) for now in (0.0, 1.0)] == [2, 0]
+    assert [woken(state, soft, now) for now in (0.0, 1.0)] == [1, 0]
     state, _, soft = sleeping(5, executors=1)
     apply_ok(state, cmd.cordon("e1"))
     assert woken(state, soft, 0.0) == 0

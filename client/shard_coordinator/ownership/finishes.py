@@ -1,0 +1,25 @@
+"""What the end of a finished shard means for its key's wake.
+
+`Shard.finish` says that the key's work is done, so it cancels the wake. But its caller cannot know
+what another request is about to add. Had that request come a moment later, it would have started
+the key again and set its wake. So such an end asks `wake_in`, as an idle end does.
+
+The kit also finishes shards for its own reasons, which say nothing about the key's work.
+"""
+
+from enum import Enum, auto
+
+
+class Finish(Enum):
+    """Why a shard has finished."""
+
+    DONE = auto()
+    """The key has no more work."""
+    BESIDE_REQUEST = auto()
+    """The program says so, but another request was in progress."""
+    DURING_START = auto()
+    """The program says so, but the shard then serves the requests that have started it."""
+    UNUSED = auto()
+    """The kit has no more use for the shard, in a program without wakes."""
+    MISSING = auto()
+    """The key's state was not found. A replica that lags may only seem to lack it."""
