@@ -61,6 +61,8 @@ generator_task: Final = contextvars.ContextVar[asyncio.Task[Any] | None](
     "generator_task", default=None
 )
 """The task that runs a shard's generator or its `state` generator, in its own context."""
+opened_stores: Final = contextvars.ContextVar[list[Any] | None]("opened_stores", default=None)
+"""Gets an `OpenedStore` for each store that a `state` generator opens before its `yield`."""
 is_measured: Final = contextvars.ContextVar("is_measured", default=False)
 """Set in the context of measured code. A task that is given a copy of that context is charged to
 the same shard, and one that is given another context serves all shards. Without this variable, the

@@ -40,6 +40,8 @@ class Answer(NamedTuple):
     address: str = ""
     may_return: bool = True
     """Whether a refusal must outlast that process, which may restart with its file and its keys."""
+    is_same_place: bool = False
+    """Whether that process is known to have had its file in the place of this one's."""
 
 
 class FileVerdict:

@@ -23,15 +23,15 @@ from shard_coordinator.wire.protocol import FILE_MARK_LABEL, Heartbeat, Heartbea
 
 _log: Final = logging.getLogger("shard_coordinator.keeper")
 
-_LABELS_MAX: Final = 32  # nodes accept no more
-_CALL_S: Final = 3.0  # the join, or the first start, waits for a call
+LABELS_MAX: Final = 32  # nodes accept no more
+CALL_S: Final = 3.0  # the join, or the first start, waits for a call
 _RENEWAL_S: Final = 86_400.0
 
 
 class FileMarks(Protocol):
     """What an executor needs of `Marks`."""
 
-    async def keep(self, mark: str | None = None) -> str:
+    async def keep(self, mark: str | None = None, note: str = "") -> str:
         """Write a new mark that outlasts this call by weeks, or renew one. Return it."""
 
     async def has(self, mark: str) -> bool:
@@ -53,7 +53,7 @@ class StateFile(FileVerdict, Participant):
     ) -> None:
         super().__init__(Stage.UNDECIDED, _log, clock)
         self.on_change = components.heartbeats.send_now
-        self._open_marks: Final = open_marks
+        self._open_marks = open_marks
         self._runner: Final = components.runner
         self._mark = ""
         self._peer_mark = ""
@@ -62,7 +62,7 @@ class StateFile(FileVerdict, Participant):
 
     async def begin(self, profile: ExecutorProfile) -> bool:
         """Before the first heartbeat, label the executor. Return whether it needs `run`."""
-        if len(profile.labels) < _LABELS_MAX:
+        if len(profile.labels) < LABELS_MAX:
             await self._write_mark()
         if self._mark:
             profile.labels = {**profile.labels, FILE_MARK_LABEL: self._mark}
@@ -81,19 +81,25 @@ class StateFile(FileVerdict, Participant):
                 self._has_peer_mark.clear()
                 self._take(answer, is_complete=answer is not None)
 
-    async def _write_mark(self) -> None:
+    async def _write_mark(self, note: str = "") -> bool:
+        """Renew the mark, or write a new one with this note. Return whether that has succeeded."""
         with contextlib.suppress(Exception), self._open_marks() as marks:  # a load reports it
             if marks is not None:
-                self._mark = await asyncio.wait_for(marks.keep(self._mark or None), _CALL_S)
+                keep = marks.keep(None if note else self._mark, note)
+                self._mark = await asyncio.wait_for(keep, CALL_S)
+                return True
+        return False
 
     async def _look_for(self, mark: str) -> Answer | None:
         with contextlib.suppress(Exception), self._open_marks() as marks:  # a load reports it
             if marks is not None:
-                has_mark = await asyncio.wait_for(marks.has(mark), _CALL_S)
+                has_mark = await asyncio.wait_for(marks.has(mark), CALL_S)
                 # A peer whose file was in this one's place would open this one at its restart.
                 is_same_place = marks.are_from_same_place(mark, self._mark)
                 may_return = not (has_mark or self._is_tentative or is_same_place)
-                return Answer(Stage.SETTLED, has_mark, may_return=may_return)
+                return Answer(
+                    Stage.SETTLED, has_mark, may_return=may_return, is_same_place=is_same_place
+                )
         return None
 
     def _take(self, answer: Answer | None, *, is_complete: bool) -> None:

@@ -4,10 +4,10 @@ A list of keys, a web worker and the stores each register a `Participant`. The e
 them whenever it needs an answer, and imports none of the web's or the stores' code.
 """
 
-from collections.abc import Callable, Iterator
-from contextlib import AbstractAsyncContextManager, nullcontext
+from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from types import TracebackType
-from typing import Any, Final, Protocol, cast
+from typing import Any, Final, NamedTuple, Protocol, cast
 
 from shard_coordinator.wire.protocol import Heartbeat, HeartbeatAnswer
 from shard_coordinator.wire.traffic import Traffic
@@ -27,6 +27,13 @@ class StoreRequest(Protocol):
 
     async def wait(self, *, is_success: bool, read_timeout_s: float) -> None:
         """Return once the call may be answered."""
+
+
+class OpenedStore(NamedTuple):
+    """A store that a `state` generator has opened."""
+
+    file: str | None  # the path of its SQLite file, as the program has given it
+    open_marks: Callable[[], AbstractContextManager[Any]]
 
 
 class Participant:
@@ -102,6 +109,8 @@ class Participants:
         """Set once a shard has opened a store. It takes the shard and `is_write`."""
         self.saving_after_job: Callable[[Any], AbstractAsyncContextManager[Any]] = nullcontext
         """Likewise. It takes the shard, and waits for the values that its generators hold."""
+        self.check_stores: Callable[[str, Sequence[OpenedStore]], Awaitable[None]] | None = None
+        """Takes a shard's key and the stores of its `state` generator. It may fail the start."""
         self._by_class: Final[dict[type, Participant]] = {}
 
     def __iter__(self) -> Iterator[Participant]:

@@ -8,11 +8,13 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass
 from typing import Any, Final, TypedDict, Unpack, overload
 
+from shard_coordinator._support.contexts import opened_stores
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator.codec import codecs
 from shard_coordinator.codec.value_options import codec_and_default
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
+from shard_coordinator.ownership.participants import OpenedStore
 from shard_coordinator.ownership.shard import Shard, participants_of
 from shard_coordinator.ownership.work import note_step, refusal
 from shard_coordinator.stored import calls, other_keys
@@ -114,6 +116,7 @@ class Stored[T]:
     """
 
     _table_user: TableUser | None = None
+    _file: str | None = None
 
     def __init__(
         self,
@@ -178,6 +181,8 @@ class Stored[T]:
         if (participants := participants_of(shard)) is not None:
             participants.new_store_request = CallAnswer
             participants.saving_after_job = saving_held_values
+        if (stores := opened_stores.get()) is not None:
+            stores.append(OpenedStore(self._file, self._file_marks))
         return self._opening(shard, shard_of, shard_count, reports, ends_when_idle=ends_when_idle)
 
     def _opening(
@@ -519,6 +524,7 @@ class SqlStore[Value = Any](Stored[Value]):
         self.once_schemas: Final = list(note_schemas(database.kind).values())
         """The statements that create the two tables for `once` and `send`."""
         self._table_user = TableUser(database.identity, table)
+        self._file = database.file
         _require_functions(encode=encode, decode=decode)
         codec, new_value = codec_and_default(
             default, type, encode, decode, keep_unknown=keep_unknown

@@ -5,6 +5,7 @@ import contextlib
 import sqlite3
 
 import pytest
+from fastapi import FastAPI, Request
 
 from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware, incoming
@@ -47,6 +48,34 @@ async def view_of(workers, name):
 
 def is_settled(workers, name):
     return workers[name].shards.file_check._stage is Stage.SETTLED
+
+
+@pytest.mark.heavy
+async def test_a_worker_whose_generator_opens_its_own_file_forwards_the_key(workers, caplog):
+    async def serve(name):
+        async def state(shard):
+            async with store.open(shard), store.use(shard) as stored:
+                yield stored.value
+
+        app, store = FastAPI(), SqlStore(f"{name}.db", default={"count": 0})
+
+        @app.post("/k/{key}")
+        async def add(request: Request, key: str):
+            request.state.shard_state["count"] += 1
+            return {"worker": name, "key": key} | request.state.shard_state
+
+        app.add_middleware(
+            ShardMiddleware, key="/k/{key}", state=state, **workers.join_options(name)
+        )
+        await workers.serve(name, app)
+
+    await serve("a")
+    assert await count(workers, "k", via="a") == ("a", 1)
+    await serve("b")
+    await workers.operator.move_shard(NAMESPACE, "k", executor_name("b"), reason="test")
+    await until(lambda: "store_not_shared" in caplog.text)
+    assert not workers["b"].is_ready
+    assert await count(workers, "k", via="b") == ("a", 2)
 
 
 def connect(file):

@@ -10,7 +10,7 @@ import os
 import platform
 import signal
 import threading
-from collections.abc import Coroutine, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
@@ -138,6 +138,7 @@ class Worker:
         self._slot_reports: RequestSlots | None = None  # of the last executor
         of_sessions = OpenRequests(app, self.counts, shards.turns, shards.slots)
         self.sessions = Sessions(self, self.router, self.peers, of_sessions)
+        self._refusal: Callable[[], str] = lambda: ""
         self.executor: Executor | None = None  # the last one that joined
         self.switchboard: Switchboard | None = None  # of that executor
         # It outlasts an executor, which the worker replaces after an eviction.
@@ -237,7 +238,8 @@ class Worker:
             return False
         if has_never_reached_store(self._store_health()):
             return False
-        if self.shards.file_check is not None and not self.shards.file_check.allows_keys:
+        check = self.shards.file_check
+        if self.refusal or (check is not None and not check.allows_keys):
             return False
         if self._health_check is not None and not self._health_check.has_passed:
             return False
@@ -248,7 +250,7 @@ class Worker:
     @property
     def refusal(self) -> str:
         """Why the worker takes no keys, or nothing."""
-        return "" if self.shards.file_check is None else self.shards.file_check.refusal()
+        return self._refusal()
 
     async def started(self) -> None:
         """Wait until the worker has joined, or an outage is evident. Raises for wrong settings."""
@@ -530,6 +532,7 @@ class Worker:
     def _take_part(self, components: Components) -> None:
         """Let an executor know about this worker's keys, requests and store."""
         participants, heartbeats = components.runner.participants, components.heartbeats
+        self._refusal = heartbeats.body.refusal
         participants.add(
             WorkerParticipant(
                 self.shards,

@@ -5,15 +5,17 @@ import contextlib
 import inspect
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import AbstractAsyncContextManager
+from functools import partial
 from typing import Any, Final
 
-from shard_coordinator._support.contexts import generator_task, state_task
+from shard_coordinator._support.contexts import generator_task, opened_stores, state_task
 from shard_coordinator.executor.runs.generators import GeneratorRun, state_generator
 from shard_coordinator.executor.runs.survivors import Survivors
 from shard_coordinator.executor.runs.threads import in_one_thread
 from shard_coordinator.ownership.activity import STATE_USE, Activity
 from shard_coordinator.ownership.blocks import Block
-from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.ownership.participants import OpenedStore
+from shard_coordinator.ownership.shard import Shard, participants_of
 
 type StateGenerator[T = Any] = Callable[[Shard], AsyncIterator[T] | Iterator[T]]
 OpenState = Callable[[Shard], AbstractAsyncContextManager[Any]]
@@ -29,10 +31,23 @@ def generator_opener(state: Any, concurrency: int) -> OpenState:
             generator_task.set(asyncio.current_task())
             return generator
 
-        return contextlib.asynccontextmanager(create)
+        return partial(_open_and_check, contextlib.asynccontextmanager(create))
     if not inspect.isgeneratorfunction(state):
         raise TypeError(f"state must be an undecorated generator function or `Stored`: {state!r}")
     return contextlib.asynccontextmanager(in_one_thread(state, concurrency=concurrency))
+
+
+@contextlib.asynccontextmanager
+async def _open_and_check(open_state: OpenState, shard: Shard) -> AsyncIterator[Any]:
+    """Let `generator_file.py` see the generator's stores before anything uses the state."""
+    stores: list[OpenedStore] = []
+    opened_stores.set(stores)
+    async with open_state(shard) as state:
+        opened_stores.set(None)
+        participants = participants_of(shard)
+        if stores and participants is not None and participants.check_stores is not None:
+            await participants.check_stores(shard.key, stores)
+        yield state
 
 
 class StateRun(GeneratorRun):

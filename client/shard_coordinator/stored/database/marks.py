@@ -48,12 +48,15 @@ class Marks:
         finally:
             await self._run(lambda table, _: table.remove_fence(token))
 
-    async def keep(self, mark: str | None = None) -> str:
-        """Write a new mark that outlasts this call by weeks, or renew one. Return it."""
+    async def keep(self, mark: str | None = None, note: str = "") -> str:
+        """Write a new mark that outlasts this call by weeks, or renew one. Return it.
+
+        A new mark contains the note.
+        """
         today = int(time.time() // 86_400)
 
         def write(table: Table, _deadline: float) -> str:
-            key = mark or f"{_LASTING}{secrets.token_hex(8)}-{_place_of(self._file)}"
+            key = mark or f"{_LASTING}{secrets.token_hex(8)}{note}-{_place_of(self._file)}"
             table.raise_fences([Token("", key, today)])
             table.remove_marks(_LASTING, below_epoch=today - _LASTING_DAYS)
             return key

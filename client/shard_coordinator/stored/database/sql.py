@@ -97,8 +97,7 @@ class SqlBackend:
         self._first_reads: Final = ReadQueue(self._raise_and_read)
         self._blocked_reads: Final = ReadQueue(self._raise_and_read, group_of=lambda one: one.token)
         self.notes: Final = NoteAccess(self._run, notes)
-        file = database.options["database"] if database.kind == "sqlite" else None
-        self.marks: Final = Marks(self._run, self._plain_reads.get, file)
+        self.marks: Final = Marks(self._run, self._plain_reads.get, database.file)
 
     async def probe(self) -> None:
         """Raise unless the table can be read and written."""

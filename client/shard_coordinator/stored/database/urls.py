@@ -47,6 +47,11 @@ class Database:
     options: dict[str, Any] = field(repr=False)  # for its driver
 
     @property
+    def file(self) -> str | None:
+        """The path of a SQLite database, as it was given."""
+        return self.options["database"] if self.kind == "sqlite" else None
+
+    @property
     def identity(self) -> tuple[object, ...]:
         """Equal for URLs that name the same database in the same way."""
         if self.kind == "sqlite":
