@@ -31,7 +31,13 @@ ERRORS = {
     "SystemExit": SystemExit,
 }
 ERROR_TEXT = "planted"
+AROUND_A_SAVE = {
+    "crash": "runs once, and its process is killed as soon as the caller has an answer",
+    "outage": "runs once, while the database is down for longer than a save may take",
+    "outage_in_save": "the same, and it awaits the save itself",
+}
 WITHOUT_A_STOP = {
+    **AROUND_A_SAVE,
     "cpu": "uses 20 ms of CPU",
     "use": "runs once, shortly before its shard would end as idle",
     "context": "sets a context variable",
@@ -78,6 +84,9 @@ class UserCode:
                     stored.value["credits"] += 1
             else:
                 self._second_half(shard, state)
+            if self.scene.body == "outage_in_save":
+                async with self.program.states.store.use(shard) as stored:
+                    await stored.save()
 
     def run_plain(self, shard=None, state=None):
         if self.scene.body == "wrapped":

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from tests.ways.programs import commands, requests, tasks, web
 from tests.ways.setups import OWN_FINALLY
 
-STRICT_PROMISES = ("waits", "saved", "whole", "once", "unclean", "reported")
+STRICT_PROMISES = ("waits", "saved", "whole", "once", "unclean", "reported", "kept", "true")
 """Breaking these loses or repeats work, or hides that. Words in the manual are no excuse here."""
 
 

@@ -6,15 +6,17 @@ text that says what went wrong, or None if the record has nothing to judge.
 
 import math
 import re
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass
 
-from tests.ways.bodies import ERROR_TEXT, ERRORS
+from tests.ways.bodies import AROUND_A_SAVE, ERROR_TEXT, ERRORS
 from tests.ways.programs.base import IDLE_S
 from tests.ways.programs.lifecycle import KeyList
 from tests.ways.record import KEY, OTHER
 
 HOLDS = ""
+_AFTER_A_RUN = ("CallFailed", "OutcomeUnknown")
 
 
 @dataclass(frozen=True)
@@ -178,6 +180,53 @@ def moves(scene, record):
 def shown(_scene, record):
     """An operator sees what a drain waits for."""
     return HOLDS if record.waits_for else "`waiting` is empty"
+
+
+# Answers
+
+
+@promise(lambda scene: scene.program.waits_for_save and scene.setup.has_store)
+def kept(scene, record):
+    """A kill after an answer loses nothing: the database has the change when its caller is told."""
+    successes = [answer for answer in record.answers if answer.result == "delivered"]
+    for answer in successes:
+        finished = [one for one in _pieces_of_key(record) if one.outcome == "done"]
+        if answer.saved["credits"] < sum(one.ended <= answer.at for one in finished):
+            return f"at the answer, the database has {answer.saved}"
+    if scene.body == "crash" and record.next_start and not record.next_start.value["credits"]:
+        return f"after the kill, the next run has {record.next_start.value}"
+    if scene.body == "crash" and not successes:
+        return f"the caller gets {record.results}"
+    return HOLDS if successes or scene.body in AROUND_A_SAVE else None
+
+
+@promise(lambda scene: scene.program.is_typed_call)
+def true(scene, record):
+    """The caller's outcome is true. It is unknown only after a cut, a lost lease or an outage."""
+    if not record.answers:
+        return None
+    told = Counter(answer.result for answer in record.answers)
+    runs = _pieces_of_key(record) + record.repeats
+    # Each other error says that the handler has not begun.
+    if len(runs) > sum(told[one] for one in ("delivered", "waiting", *_AFTER_A_RUN)):
+        return f"it runs {len(runs)} times, but the caller gets {record.results}"
+    if told["delivered"] > len(runs) - len(record.cut):
+        return "it is delivered, but has not run to its end"
+    has_own_error = scene.body in ERRORS
+    if (
+        told["CallFailed"]
+        and not has_own_error
+        and record.saved_at_end["debits"] > told["delivered"]
+    ):
+        return f"the caller gets CallFailed, but the database then has {record.saved_at_end}"
+    has_trouble = record.cut or not scene.stop.keeps_lease or scene.body.startswith("outage")
+    if told["OutcomeUnknown"] and scene.is_in_time and not has_trouble:
+        return "the caller gets OutcomeUnknown, although nothing has gone wrong"
+    return HOLDS
+
+
+def _pieces_of_key(record):
+    return [piece for piece in record.pieces if piece.key == KEY]
 
 
 # Without a stop

@@ -40,11 +40,22 @@ class Start:
 
 
 @dataclass
+class Answer:
+    """What one request for `KEY` has told its caller."""
+
+    result: str = "waiting"
+    at: float = math.inf
+    saved: dict | None = None  # the value in the database at that moment
+
+
+@dataclass
 class Record:
     pieces: list[Piece] = field(default_factory=list)  # those that do what the scene's body says
     repeats: list[Piece] = field(default_factory=list)  # later ones, which end at once
     starts: list[Start] = field(default_factory=list)
     results: list[str] = field(default_factory=list)  # what callers were told
+    answers: list[Answer] = field(default_factory=list)  # only in the ways that wait for saves
+    saved_at_end: dict | None = None  # likewise
     logs: list[tuple[float, str]] = field(default_factory=list)  # warnings and errors
     stop_at: float = math.inf
     left_at: float = math.inf  # when the first process had exited

@@ -84,6 +84,9 @@ def _is_body_possible(scene):
     match scene.body:
         case "late_use":
             return scene.setup.has_store and not is_plain
+        case "crash" | "outage" | "outage_in_save":
+            can_save = scene.body != "outage_in_save" or not (is_plain or program.is_transaction)
+            return program.waits_for_save and scene.setup.has_store and can_save
         case "thread":
             return not is_plain
         case "hung":
@@ -126,6 +129,7 @@ def quick_scenes(way):
         if scene.way is way:
             by_body[scene.body].append(scene)
     bodies = ("short", "late_block", "over", "stream", "OSError", "SystemExit", "django")
+    bodies += ("crash", "outage")
     return [
         min(by_body[body], key=lambda scene: zlib.crc32(str(scene).encode()))
         for body in bodies

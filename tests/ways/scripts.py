@@ -5,7 +5,7 @@ import contextlib
 import math
 
 from shard_coordinator import NotFound
-from tests.ways.bodies import ERRORS, HUNG_S, burn_cpu
+from tests.ways.bodies import AROUND_A_SAVE, ERRORS, HUNG_S, burn_cpu
 from tests.ways.programs.base import IDLE_S
 from tests.ways.record import KEY, NAMESPACE, OTHER
 from tests.ways.stops import SENDER
@@ -22,8 +22,12 @@ async def perform(world):
         await _stop(world)
     elif scene.body == "use":
         await _use_once(world)
+    elif scene.body in AROUND_A_SAVE:
+        await (_crash_after_answer if scene.body == "crash" else _call_in_outage)(world)
     else:
         await _run_two_shards(world)
+    if world.record.answers:
+        world.record.saved_at_end = world.first.states.saved()
     world.framework.complete(world.record)
     world.record.views = await world.views()
 
@@ -90,6 +94,23 @@ async def _use_once(world):
         await world.operator.run_job(NAMESPACE, "job", KEY)
     await world.wait_until(lambda: KEY not in world.cluster.owners(), 3 * IDLE_S)
     world.record.gone_at = world.now()
+
+
+async def _crash_after_answer(world):
+    await world.operator.uncordon_executor(NAMESPACE, "b")
+    await world.spawn(world.call())
+    if world.scene.program.can_be_killed:
+        await world.cluster.kill(world.first_name)
+        if not await world.wait_until(lambda: world.record.next_start, 30):
+            raise RuntimeError(f"the shard has not moved: {world.record}")
+
+
+async def _call_in_outage(world):
+    world.is_database_down = True
+    world.spawn(world.call())
+    await asyncio.sleep(15)
+    world.is_database_down = False
+    await asyncio.sleep(15)
 
 
 async def _run_two_shards(world):

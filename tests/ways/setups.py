@@ -1,12 +1,18 @@
 """What loads and saves the shard's state in a scene, and what else runs beside the piece."""
 
 import asyncio
+import contextlib
+import json
+import sqlite3
 from dataclasses import dataclass
 
 from shard_coordinator import SqlStore, Stored
+from tests.ways.bodies import AROUND_A_SAVE
 from tests.ways.record import KEY, Start
 
 NEW_VALUE = {"debits": 0, "credits": 0}
+COMMIT_S = 0.5
+"""The time of a write, with the bodies in `AROUND_A_SAVE`."""
 
 
 @dataclass(frozen=True)
@@ -14,9 +20,11 @@ class Setup:
     holder: str
     is_plain: bool = False  # whether it loads and saves in plain functions
     companion: str | None = None  # a task that only waits
+    is_held: bool = False  # whether the `state` is a generator that holds the store's value open
 
     def __str__(self):
         holder = f"plain {self.holder}" if self.is_plain else self.holder
+        holder = f"held {holder}" if self.is_held else holder
         return f"{holder} + {self.companion}" if self.companion else holder
 
     @property
@@ -25,7 +33,7 @@ class Setup:
 
     @property
     def has_generator(self):
-        return self.holder in ("@shard", "state generator")
+        return self.is_held or self.holder in ("@shard", "state generator")
 
     @property
     def is_state_option(self):
@@ -38,6 +46,8 @@ AT_SHARD = Setup("@shard")
 GENERATOR = Setup("state generator")
 STORE = Setup("store")  # a `Stored` with the program's own functions
 SQL_STORE = Setup("SqlStore")  # on SQLite
+HELD_STORE = Setup("store", is_held=True)
+HELD_SQL_STORE = Setup("SqlStore", is_held=True)
 OWN_FINALLY = Setup("own finally")  # the task loads, and saves in its `finally`
 BESIDE_A_TASK = tuple(
     Setup("store", companion=kind) for kind in ("task", "plain task", "stops_itself")
@@ -52,6 +62,7 @@ class States:
         self.shards = {}  # the latest handle of each key
         self.store = None
         self.connection_lost = asyncio.Event()  # makes the generator fail
+        self.held = {}  # the `StoredValue` that the generator holds, by key
         self._values = {}  # by handle
 
     def options(self):
@@ -69,7 +80,7 @@ class States:
                 self.store = self._sql_store()
             case _:
                 return {}
-        return {"state": self.store}
+        return {"state": self._holding_generator if self.setup.is_held else self.store}
 
     @property
     def generator(self):
@@ -89,6 +100,7 @@ class States:
     async def stop(self, shard, _key=None, value=None):
         if self.program.role == "stop":
             await self.program.code.run(shard)
+        await self._reach_database()
         self._save(shard, value)
 
     def start_plain(self, shard, _key=None):
@@ -105,17 +117,51 @@ class States:
             if self.program.scene.body == "wrapped":
                 return self.stop(shard, key, value)
             self.program.code.run_plain(shard)
+        if self.program.scene.body in AROUND_A_SAVE:
+            self.world.blocking(self._reach_database)()
         return self._save(shard, value)
+
+    async def _reach_database(self):
+        if self.program.scene.body in AROUND_A_SAVE:
+            await asyncio.sleep(COMMIT_S)
+            if self.world.is_database_down:
+                raise ConnectionError("the database is down")
+
+    def saved(self):
+        """Return the value of `KEY` that the database has now."""
+        if self.setup.holder != "SqlStore":
+            return dict(self.world.rows.get(KEY, NEW_VALUE))
+        with contextlib.closing(sqlite3.connect(self._file, timeout=60)) as database:
+            query = "SELECT value FROM shard_state WHERE state_key = ?"
+            row = database.execute(query, (KEY,)).fetchone()
+        return dict(NEW_VALUE) if row is None else json.loads(row[0])
+
+    @property
+    def _file(self):
+        return f"{self.world.folder}/values.db"
+
+    async def _holding_generator(self, shard):
+        async with (
+            self.store.open(shard),
+            self.store.use(shard) as self.held[shard.key],
+            self._tasks_beside(shard),
+        ):
+            yield self.held[shard.key].value
+
+    @contextlib.asynccontextmanager
+    async def _tasks_beside(self, shard):
+        async with asyncio.TaskGroup() as group:
+            work = (self._keep_connection(shard), self.program.beside_generator(shard))
+            tasks = [group.create_task(one) for one in work]
+            yield
+            for task in tasks:
+                task.cancel()
 
     async def _async_generator(self, shard):
         value = await self.start(shard)
         try:
-            async with asyncio.TaskGroup() as group:
-                work = (self._keep_connection(shard), self.program.beside_generator(shard))
-                tasks = [group.create_task(one) for one in work]
+            async with self._tasks_beside(shard):
                 yield value
-                for task in tasks:
-                    task.cancel()
         finally:
             await self.stop(shard)
 
@@ -145,20 +191,24 @@ class States:
             self.world.record.starts.append(Start(self.program.name, at, was_clean, dict(value)))
 
     def _sql_store(self):
-        """Return a `SqlStore` that records its loads, for which it has no public hook."""
-        store = SqlStore(f"sqlite:///{self.world.folder}/values.db", default=NEW_VALUE)
+        """Return a `SqlStore` whose loads and writes the scene sees. It has no public hook."""
+        store = SqlStore(f"sqlite:///{self._file}", default=NEW_VALUE)
         create_backend = store._create_backend
 
         def create_recording_backend():
             backend = create_backend()
-            load = backend.load
+            load, write = backend.load, backend.write
 
             async def load_and_record(entry):
                 loaded = await load(entry)
                 self._record_start(entry.run.shard, loaded.value)
                 return loaded
 
-            backend.load = load_and_record
+            async def reach_and_write(snapshots):
+                await self._reach_database()
+                return await write(snapshots)
+
+            backend.load, backend.write = load_and_record, reach_and_write
             return backend
 
         store._create_backend = create_recording_backend

@@ -24,6 +24,8 @@ CONTROLS = {
     "told": "job / store / drain / watching",
     "moves": "task / store / balance / stream",
     "shown": "job / store / drain / over",
+    "kept": "serve / held store / none / crash",
+    "true": "serve / held store / none / outage",
     "cpu": "job / store / none / cpu",
     "use": "in_use / @shard / none / use",
     "error": "task / store / none / OSError",

@@ -9,6 +9,8 @@ from tests.ways.setups import (
     BESIDE_A_TASK,
     CALLBACKS,
     GENERATOR,
+    HELD_SQL_STORE,
+    HELD_STORE,
     OWN_FINALLY,
     SQL_STORE,
     STORE,
@@ -40,6 +42,9 @@ FOR_WORK = (AT_SHARD, STORE, GENERATOR)
 FOR_ALL_WORK = (*FOR_WORK, SQL_STORE, *BESIDE_A_TASK)
 FOR_WEB = (STORE, GENERATOR, SQL_STORE)
 STORES = (STORE, SQL_STORE)
+HELD_STORES = (HELD_STORE, HELD_SQL_STORE)
+PLAIN_STATES = tuple(replace(setup, is_plain=True) for setup in (GENERATOR, STORE))
+FOR_CALLS = (*FOR_ALL_WORK, CALLBACKS, *PLAIN_STATES, *HELD_STORES)
 
 WAYS = [
     Way("start", lifecycle.Start, HOLDERS),
@@ -55,15 +60,15 @@ WAYS = [
     Way("task's transaction", tasks.TransactionInTask, (STORE,)),
     Way("generator's task", tasks.GeneratorTask, (AT_SHARD, GENERATOR)),
     *both("command", commands.Command, (STORE, OWN_FINALLY)),
-    *both("job", jobs.Job, FOR_ALL_WORK),
+    *both("job", jobs.Job, (*FOR_ALL_WORK, HELD_STORE)),
     *both("waking job", jobs.WakingJob, (AT_SHARD, STORE)),
     *both("job's transaction", jobs.TransactionInJob, (STORE,)),
     *both("schedule", jobs.Schedule, (AT_SHARD,)),
     *both("in_use", requests.InUse, FOR_ALL_WORK),
     Way("Stored.use", requests.StoredUse, (*STORES, *BESIDE_A_TASK)),
     *both("transaction", requests.Transaction, STORES),
-    *both("serve", calls.Ask, FOR_ALL_WORK),
-    *both("serve's transaction", calls.TransactionInCall, STORES),
+    *both("serve", calls.Ask, FOR_CALLS),
+    *both("serve's transaction", calls.TransactionInCall, (*STORES, HELD_STORE)),
     *both("receive", requests.Receive, FOR_ALL_WORK),
     Way("Switchboard.call", requests.BoardCall, FOR_ALL_WORK),
     plain("Switchboard.call", requests.BoardCall, FOR_WORK),
@@ -71,9 +76,9 @@ WAYS = [
     *both("Switchboard.serving", requests.BoardServing, FOR_WORK),
     Way("call from a task", requests.CallFromTask, FOR_TASKS),
     Way("call_many from a task", requests.CallManyFromTask, FOR_TASKS),
-    *both("web handler", web.Handler, FOR_WEB),
+    *both("web handler", web.Handler, (*FOR_WEB, HELD_STORE)),
     *both("web transaction", web.TransactionInHandler, STORES),
-    *both("web job", web.WebJob, (STORE, GENERATOR)),
+    *both("web job", web.WebJob, (STORE, GENERATOR, HELD_STORE)),
     Way("waking web job", web.WakingWebJob, (STORE, GENERATOR)),
     Way("WebSocket", web.Socket, FOR_WEB),
     Way("WebSocket's in_use", web.SocketWithBlock, (STORE, GENERATOR)),

@@ -11,7 +11,7 @@ import threading
 from shard_coordinator import BatchResult, NotFound
 from shard_coordinator.testing import LocalCluster
 from tests.ways.frameworks import framework_of
-from tests.ways.record import KEY, NAMESPACE, Record
+from tests.ways.record import KEY, NAMESPACE, Answer, Record
 
 
 class World:
@@ -19,6 +19,7 @@ class World:
         self.scene, self.folder, self.record = scene, folder, Record()
         self.framework = framework_of(scene)()
         self.rows = {}  # the database, by key
+        self.is_database_down = False
         self.listed = {}  # the program's list of keys, with their versions
         self.processes = {}  # by name, which is also the address
         self.is_use_due = False  # tells a loop when to run the body "use"
@@ -143,11 +144,16 @@ class World:
 
     async def call(self, key=KEY):
         """Make a request as the way's caller does, and record the result."""
+        is_judged = key == KEY and self.scene.program.waits_for_save
+        if is_judged:
+            self.record.answers.append(answer := Answer())
         try:
             result = await self.result_of(self.first.call(key))
         except asyncio.CancelledError:
             result = "CancelledError"
         self.record.results.append(result)
+        if is_judged:
+            answer.result, answer.at, answer.saved = result, self.now(), self.first.states.saved()
 
     async def result_of(self, call):
         """Return what a caller learns: "delivered", an error's name, or a `BatchResult`'s field."""

@@ -100,6 +100,16 @@ async def test_an_executor_with_its_own_file_empties_no_key(fleet, count, is_old
     assert caplog.text.count("store_not_shared") == 1
 
 
+async def test_a_refused_shard_gets_no_call(fleet):
+    await fleet.start("a", fleet.file("a.db"))
+    await fleet.fill("a", ["k"])
+    await fleet.start("b", fleet.file("b.db"))
+    await fleet.operator.move_shard("test", "k", "b", reason="test")
+    for count in range(2, 30):
+        assert len(await fleet.router.ask("k", add, "more")) == count
+        await asyncio.sleep(0.002)
+
+
 @pytest.mark.heavy
 async def test_a_key_is_also_kept_from_an_executor_that_serves_a_new_one(fleet):
     await fleet.start("a", fleet.file("a.db"))

@@ -30,6 +30,9 @@ class Program:
     is_in_own_thread = False  # whether plain code runs in a thread that the kit has not started
     is_called_by_a_shard = False
     is_transaction = False
+    waits_for_save = False  # whether the kit holds its answer until a store has the change
+    is_typed_call = False
+    can_be_killed = True
     needs_key_list = False
     starts_processes = False
     stops_itself = False

@@ -9,7 +9,7 @@ PIECE = Method[None, None]("piece")
 
 class Ask(Program):
     role = "request"
-    has_long_limit = True
+    has_long_limit = waits_for_save = is_typed_call = True
 
     def register(self, executor):
         async def handle(shard, _request):
@@ -39,4 +39,13 @@ class TransactionInCall(Ask):
             with stored.transaction() as value:
                 return self.code.run_plain(shard, value)
 
-        executor.serve(PIECE)(handle_plain if self.is_plain else handle)
+        async def handle_held(shard, request):
+            await handle(shard, request, self.states.held[shard.key])
+
+        def handle_held_plain(shard, request):
+            return handle_plain(shard, request, self.states.held[shard.key])
+
+        if self.scene.setup.is_held:
+            executor.serve(PIECE)(handle_held_plain if self.is_plain else handle_held)
+        else:
+            executor.serve(PIECE)(handle_plain if self.is_plain else handle)

@@ -16,6 +16,7 @@ from tests.ways.record import NAMESPACE, OTHER
 
 class _Worker(Program):
     has_long_limit = True
+    can_be_killed = False
 
     @classmethod
     def allows(cls, scene):
@@ -82,7 +83,7 @@ def _scope(kind, key):
 
 class Handler(_Worker):
     role = "request"
-    is_in_own_thread = True
+    is_in_own_thread = waits_for_save = True
 
     async def call(self, key):
         try:

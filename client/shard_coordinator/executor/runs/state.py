@@ -47,7 +47,8 @@ async def _open_and_check(open_state: OpenState, shard: Shard) -> AsyncIterator[
         participants = participants_of(shard)
         if stores and participants is not None and participants.check_stores is not None:
             await participants.check_stores(shard.key, stores)
-        yield state
+        with _without_own_uses(shard.activity):
+            yield state
 
 
 class StateRun(GeneratorRun):
@@ -67,11 +68,10 @@ class StateRun(GeneratorRun):
     async def _hold(self, open_state: OpenState) -> AsyncGenerator[None]:
         state_task.set(asyncio.current_task())
         async with open_state(self._shard) as self._has_users:
-            with _without_own_uses(self._shard.activity):
-                try:
-                    yield
-                finally:
-                    await self._stop_task()
+            try:
+                yield
+            finally:
+                await self._stop_task()
         self._has_closed = True
 
     @property
