@@ -15,7 +15,7 @@ import asyncio
 import contextlib
 import contextvars
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from shard_coordinator._support.contexts import generator_task
 from shard_coordinator.ownership.shard import Shard
@@ -24,14 +24,11 @@ from shard_coordinator.stored.calls import CacheUse
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.uses import KeyUse
 
-if TYPE_CHECKING:
-    from shard_coordinator.stored.values import StoredValue
-
 
 class Held(NamedTuple):
     """One open `Stored.use` block of a generator."""
 
-    value: StoredValue[Any]
+    value: Any  # its `StoredValue`, whose module imports this one
     cache: Cache
     use: KeyUse[Entry]  # the generator's own; a deletion or a reload replaces its entry
 

@@ -99,7 +99,7 @@ async def serve(fleet, form, **limits):
 )
 async def test_a_value_or_a_declared_error_is_sent_after_the_save(fleet, form):
     database = await serve(fleet, form)
-    assert await fleet.router.ask("x", add, 1) == database.rows["x"] == [1]
+    assert await fleet.router.ask("x", add, 1) == database.rows.get("x") == [1]
     assert type(await fleet.start("x", -1, add)) is ClosedError
     assert database.rows["x"] == [1, -1]
 
