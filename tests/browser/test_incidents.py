@@ -20,6 +20,7 @@ from tests.browser.page import (
     BROWSER_MARKS,
     TIMEOUT_S,
     find_shard,
+    read_commands,
     read_table,
     read_text,
     responses_held,
@@ -62,7 +63,7 @@ async def report_running(api, path, executor, sequence, load=0.1):
     await api.heartbeat(path, executor, sequence, host=host, capacity=1.0, shards=shards)
 
 
-async def begin_drain_of_h1(api, executors=3):
+async def create_running_fleet(api, executors=3):
     """Return a namespace in which e1, e2 and so on own four shards each, at 40 %."""
     path = await api.create_namespace(lease_ttl_s=300, balancer={"mode": "off"})
     names = [f"e{number}" for number in range(1, executors + 1)]
@@ -73,6 +74,11 @@ async def begin_drain_of_h1(api, executors=3):
     await api.get_until(f"{path}/shards?state=owned", lambda body: body["total"] == len(owners))
     for name in names:
         await report_running(api, path, name, 2)
+    return path
+
+
+async def begin_drain_of_h1(api, executors=3):
+    path = await create_running_fleet(api, executors)
     assert (await api.post(f"{path}/hosts/h1/drain", {"reason": "reboot"})).status == 202
     await api.get_until(f"{path}/shards?state=releasing", lambda body: body["total"] == 4)
     return path
@@ -104,6 +110,9 @@ async def test_the_command_to_retry_at_once_restarts_a_task_that_is_not_parked(
         soft.failures["acme"] = FailedShard(now, now, Standing.SUSPECT, failed_everywhere=True)
         tab = await open_namespace(path)
         line = await read_text(tab, "#holds li:has-text('To retry at once') code >> nth=-1")
+        await find_shard(tab, "acme")
+        await tab.page.wait_for_selector("#detail .offer")
+        assert (await read_commands(tab))["undrain"] == line
         result = await run_as_shown(line)
         assert (result.status, result.err) == (0, "acme is retried now\n")
         await until(lambda: len(attempts) == 2, TIMEOUT_S)
@@ -126,6 +135,39 @@ async def test_the_figures_beside_a_drain_can_all_be_true(api, open_namespace):
     await tab.page.wait_for_selector("#tile-shards-more:not(:has-text('starting'))")
     assert "starting" not in await read_text(tab, "#drains")
     assert "4 not yet confirmed" in await read_text(tab, "#drains")
+
+
+async def test_the_label_of_the_capacity_changes_together_with_its_figure(api, open_namespace):
+    path = await create_running_fleet(api)
+    tab = await open_namespace(path)
+    await wait_for_capacity_table(tab)
+    async with responses_held(tab, "**/balance/capacity") as is_requested:
+        await api.post(f"{path}/hosts/h1/drain", {"reason": "reboot"})
+        await tab.page.wait_for_selector("#executors .draining")
+        assert "capacity 3.00" in await read_text(tab, "#capacity-text")
+        assert await read_text(tab, "#capacity-scope") == ""
+        await is_requested.wait()
+    await tab.page.wait_for_selector("#capacity-text:has-text('capacity 2.00')")
+    assert await read_text(tab, "#capacity-scope") == "after the drain"
+
+
+async def test_a_tenant_between_two_attempts_has_a_readable_dialog(api, open_namespace):
+    path = await api.create_namespace(lease_ttl_s=300)
+    await api.join(path, "e1")
+    await api.post(f"{path}/shards", {"keys": ["acme"]})
+    await api.get_until(f"{path}/shards/acme", lambda shard: shard["executor"])
+    tab = await open_namespace(path)
+
+    async def as_failed(route):
+        why = "it failed on e1; see `last_error` and that executor's log (`a b`)"
+        shard = await (await route.fetch()).json()
+        await route.fulfill(json=shard | {"why_here": why, "health": "failing"})
+
+    await tab.page.route("**/shards/acme", as_failed)
+    await find_shard(tab, "acme")
+    assert "see last_error and that executor's log (`a b`)" in await read_text(
+        tab, "#detail-body p"
+    )
 
 
 async def test_a_finished_drain_stays_finished_after_all_executors_have_left(api, open_namespace):

@@ -57,6 +57,12 @@ class _State(enum.Enum):
 _MAY_NOT_SEND: Final = (_State.CLOSING, _State.CUT)
 
 
+def method_of(scope: Scope) -> str:
+    """Return the method for the metrics. Clients choose it, so only the usual ones are named."""
+    method: str = scope.get("method", "WebSocket")
+    return method if method in _METHODS else "HTTP"
+
+
 class Exchange(Progress, Use):
     """One request in progress in the current task, and how far its response has come.
 
@@ -126,10 +132,9 @@ class Exchange(Progress, Use):
         return f"background task of {request}" if self.is_complete else request
 
     @property
-    def method(self) -> str:
-        """The HTTP method for the metrics. Clients choose it, so only the usual ones are named."""
-        method: str = self._scope.get("method", "WebSocket")
-        return method if method in _METHODS else "HTTP"
+    def is_unanswered(self) -> bool:  # type: ignore[override]
+        """False once its response has begun."""
+        return self.first is None
 
     def latency_s(self, age_s: float) -> float | None:  # noqa: ARG002
         """Return the time until its response began, which a slow client does not prolong."""

@@ -57,9 +57,12 @@ def comparison(shard: Figures | None, executor: Figures | None) -> list[list[str
 
 
 def _describe(figures: Figures) -> str:
-    if figures["error_ratio"] is None:
+    ratio, running = figures["error_ratio"], figures.get("running")  # an older node lacks it
+    if ratio is None and figures["mean_s"] is None:
         return "none"
-    text = f"{figures['per_s']:.2f}/s, {figures['errors']} failed ({figures['error_ratio']:.1%})"
+    text = f"{figures['per_s']:.2f}/s, {figures['errors']} failed ({ratio or 0:.1%})"
+    if running:
+        text += f", {running} still running"
     if figures["mean_s"] is None:
         return text
     mean, highest = format_latency(figures["mean_s"]), format_latency(figures["max_s"])

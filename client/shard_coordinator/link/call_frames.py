@@ -47,6 +47,10 @@ class Drop(Struct, array_like=True, tag=1, gc=False):
     """The caller has given up a call, which the owner drops unless it has begun."""
 
     number: int
+    # For the owner's figures, if the call has failed here. It may have been answered already.
+    method: str = ""
+    key: str = ""
+    error: bytes = b""
 
 
 class Tickets(Struct, array_like=True, tag=2, gc=False):

@@ -20,7 +20,7 @@ from shard_coordinator.errors import LeaseLost, Misdirected, OutcomeUnknown
 from shard_coordinator.ownership.activity import Activity, Rank, Use
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import admits, rank_handler, rank_of_local_call
-from shard_coordinator.ownership.request_counts import RequestCounts
+from shard_coordinator.ownership.request_counts import LONG_REQUEST_S, RequestCounts
 from shard_coordinator.ownership.work import Work, is_refusal, open_work, refusal
 
 # The methods under which requests are counted, besides those of calls and of HTTP.
@@ -64,6 +64,23 @@ class OwnedShard(Protocol):
 def takes_requests(shard: OwnedShard) -> bool:
     """Whether a request may begin, because the shard is owned, and neither paused nor stopping."""
     return shard.may_act() and not shard.activity.is_closed
+
+
+def count_refusal(shard: OwnedShard, method: str, error: str) -> None:
+    """Count a request that has failed before it was entered, as for overload."""
+    if (requests := shard._state.requests) is not None:  # noqa: SLF001 - internal to the kit
+        requests.record(shard.key, method, None, error)
+
+
+def caller_left(waited_s: float | None) -> str:
+    """Return the error of a request whose caller has left without a response, or "".
+
+    Such a caller does not say whether its time was up. One that leaves early is not counted,
+    because a user who follows the next link does that too.
+    """
+    if waited_s is None or waited_s < LONG_REQUEST_S:
+        return ""
+    return f"its caller left after {waited_s:.0f} s without a response"
 
 
 class Request(Work):
@@ -129,6 +146,7 @@ class Request(Work):
                 request = _BlockRequest(shard, block, around, method=_BACKGROUND)
                 request.is_served = False
                 return request
+        block.is_unanswered = True
         return _BlockRequest(shard, block, around, IN_USE)  # a keyword would slow down each block
 
     def require_admitted(self) -> None:
@@ -143,6 +161,14 @@ class Request(Work):
         self.is_served = result is not self.shard
         return result
 
+    def fail_now(self, error: str) -> None:
+        """Count it as failed, because its caller waits no longer, and it may never end."""
+        state = self.shard._state  # noqa: SLF001 - internal to the kit
+        if (use := self.use) is not None and self.is_served and state.requests is not None:
+            self.is_served = False
+            latency_s = use.latency_s(self.activity.age_s(use))
+            state.requests.record(state.key, self.method, latency_s, error)
+
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
         if (use := self.use) is None:
             return
@@ -155,12 +181,20 @@ class Request(Work):
                 is_served = False
         if is_served and state.requests is not None:
             latency_s = use.latency_s(activity.age_s(use, now))
-            state.requests.record(state.key, self.method, latency_s, use.failure(error))
+            failure = use.failure(error)
+            if error is not None and not failure and self._has_caller_left(use, error):
+                failure = caller_left(latency_s)
+            state.requests.record(state.key, self.method, latency_s, failure)
         self.release()
         use.end_in(activity, error, now)
         if is_refused_halfway:
             kind = self._kind_of_halfway_error()
             raise kind(f"the request has done part of its work: {error}") from error
+
+    def _has_caller_left(self, use: Use, error: BaseException) -> bool:
+        """A program's own block is left out, because a timeout may be its usual end."""
+        is_cancelled = isinstance(error, asyncio.CancelledError)
+        return is_cancelled and use.is_unanswered and self.method != IN_USE
 
     def _kind_of_halfway_error(self) -> type[OutcomeUnknown]:
         return OutcomeUnknown
@@ -183,6 +217,8 @@ class _BlockRequest(Request):
 
 class _Handler(Block):
     """The block in which the kit calls a handler."""
+
+    is_unanswered = True
 
     def failure(self, error: BaseException | None) -> str:
         is_cancelled = isinstance(error, asyncio.CancelledError)

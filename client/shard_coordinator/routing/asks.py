@@ -22,7 +22,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.link.call_frames import Answer, Ask
+from shard_coordinator.link.call_frames import Answer, Ask, Outcome
 from shard_coordinator.link.health import TICK_S
 from shard_coordinator.link.repair import LinkRepair, Table
 from shard_coordinator.ownership.chains import Caller
@@ -167,7 +167,12 @@ class _Call:
         """Return the handler's value, or raise the call's error."""
         outcome, self.outcome = self.outcome, _TAKEN  # a traceback must not refer to its own error
         if isinstance(outcome, Answer):
-            return read_answer(self.group.method, self.key, outcome)
+            try:
+                return read_answer(self.group.method, self.key, outcome)
+            except errors.CallFailed as error:
+                if outcome.outcome == Outcome.RETURNED:  # so the owner has counted a success
+                    self.group.asker.report_unfit(self, str(error))
+                raise
         if isinstance(outcome, _Returned):
             return outcome.value
         try:
@@ -392,6 +397,13 @@ class Asker:
         if left_s > 0.0 and call.outcome is None:  # otherwise `_expire` ends it, or has done so
             call.enter(link, owner, left_s, may_flush=False)
 
+    def report_unfit(self, call: _Call, error: str) -> None:
+        """Tell the owner that its response does not fit, if a link to it is still open."""
+        address = self._table.executors().get(call.owner.executor, _NO_PORT).call_address
+        if (link := self._links.open_link(address)) is not None:
+            # A newer link may have given the call's number to another.
+            link.report_error(msgspec.structs.replace(call.frame, number=0), error)
+
     def _expire(self) -> None:
         now, next_at = self._clock(), math.inf
         for group in self._groups:
@@ -399,6 +411,9 @@ class Asker:
                 next_at = min(next_at, group.deadline)
                 continue
             for call in group.calls if group.open_count else ():
+                if call.link is not None and call.is_sent:
+                    error = f"no answer within its caller's {group.timeout_s:g} s"
+                    call.link.report_error(call.frame, error)
                 call.give_up(self._cause_of_expiry(call))
         self._alarm_at = max(next_at, now + _EXPIRY_GAP_S)
         self._alarm.set(self._alarm_at - now)

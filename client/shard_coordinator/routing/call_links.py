@@ -24,6 +24,8 @@ from shard_coordinator.values.marks import for_old_worker
 
 _log: Final = logging.getLogger("shard_coordinator.router")
 
+_ERROR_CHARS_MAX: Final = 1024
+
 # An owner closes a link on which nothing has arrived for 25 s. A router pings one with TLS every
 # second, and one within its process every 15 s.
 _PAUSE_S: Final = 5.0
@@ -93,6 +95,12 @@ class CallLink(BaseLink):
             numbers = [number for number in self._queue if number in self.channels]
             self._queue.clear()
             self._queue.extend(numbers)
+
+    def report_error(self, frame: Ask, error: str) -> None:
+        """Tell the owner why a call that it got has failed here, unless the socket is full."""
+        if not self._wire.is_full:
+            text = frames.encode_text(error[:_ERROR_CHARS_MAX])
+            self._send_note(Drop(frame.number, frame.method, frame.key, text))
 
     def renew_tickets(self, tickets: str) -> None:
         """Keep the right to call after a renewal of the keys."""

@@ -4,17 +4,19 @@ from msgspec import Struct
 
 
 class RequestsView(Struct, frozen=True):
-    """The requests that have ended in about the last minute."""
+    """The requests of about the last minute."""
 
     window_s: float = 0.0  #: The period that these figures cover.
     per_s: float = 0.0  #: Requests per second.
     errors: int = 0  #: How many of them have failed.
     error_ratio: float | None = None  #: Their share; null without requests.
     mean_s: float | None = None
-    """The mean latency; null if none has a duration, as long polls and streams do not."""
-    max_s: float | None = None  #: The highest latency.
+    """The mean latency, or the mean age of a shard's `running` requests if that is higher; null if
+    none has a duration, as long polls and streams do not."""
+    max_s: float | None = None  #: The highest latency or age.
     median_shard_s: float | None = None
     """The mean latency of the executor's median shard. One slow shard does not raise it."""
+    running: int = 0  #: Requests that have had no response for a second, and still run.
 
 
 class ShardRequestsView(RequestsView, frozen=True):
@@ -30,3 +32,5 @@ class ExecutorRequestsView(RequestsView, frozen=True):
 
     slowest: ShardRequestsView | None = None  #: Its shard with the highest mean latency.
     most_failing: ShardRequestsView | None = None  #: Its shard with the most errors, if any has.
+    shards: list[ShardRequestsView] = []
+    """Its most failing shards, then its slowest. Only the view of a single executor has them."""

@@ -13,7 +13,7 @@ class RequestTotals(Struct, frozen=True, omit_defaults=True):
 
 
 class RecentRequests(Struct, frozen=True, omit_defaults=True):
-    """The requests of an executor or a shard that have ended in the report's window."""
+    """The requests of an executor or a shard in the report's window."""
 
     count: int
     errors: int = 0
@@ -21,6 +21,7 @@ class RecentRequests(Struct, frozen=True, omit_defaults=True):
     total_s: float = 0.0
     max_s: float = 0.0
     error: str = ""  # the last one
+    running: int = 0  # those without a response after a second; they are not in `count`
 
 
 class RequestsReport(Struct, frozen=True, omit_defaults=True):

@@ -24,7 +24,9 @@ from coordinator.api.schemas.balance import BalanceResponse, PauseRequest
 from coordinator.core import messages
 from coordinator.core.commands import PauseBalancer, ResumeBalancer
 from coordinator.core.model.policy import BalancerMode
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.planner import Incremental
+from coordinator.core.queries.blocked_executor import blocked_executor
 from coordinator.core.queries.conditions.balancing import why_no_rebalance
 from coordinator.core.queries.holds import remedy
 from coordinator.core.queries.status import BalanceStatus
@@ -116,7 +118,7 @@ async def _respond(ctx: RequestContext[Any]) -> web.Response:
     status = await ctx.app.plan_worker.balance_status(namespace, soft, clock.wall_ms())
     stats, bound, hashed, last_pass = status.figures, status.bound, status.hashed, status.last_pass
     paused = pause_view(namespace, clock.wall_ms())
-    plan = last_pass.plan if last_pass else None
+    blocked = blocked_executor(namespace, soft, build_fleet(namespace, soft, clock.monotonic()))
     response = BalanceResponse(
         mode=namespace.info.policy.balancer.mode,
         by="count" if status.is_by_count else "load",
@@ -143,8 +145,8 @@ async def _respond(ctx: RequestContext[Any]) -> web.Response:
         dominant=[
             DominantShard(key=shard.key, load=shard.load) for shard in bound.dominant[:LISTED_MAX]
         ],
-        blocked=plan.blocked.reason.value if plan and plan.blocked else None,
-        blocked_why=describe_blocked(plan),
+        blocked=blocked.reason.value if blocked else None,
+        blocked_why=describe_blocked(blocked),
         skipped=status.skipped or None,
         skipped_why=messages.SKIPS.get(status.skipped),
         saturated=list(status.saturated),

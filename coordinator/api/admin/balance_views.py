@@ -12,6 +12,7 @@ from coordinator.core.balancing.trackers.decisions import Decision, PassEntry, P
 from coordinator.core.balancing.trackers.state import BalancePass
 from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.planner import (
+    BlockedExecutor,
     FleetStats,
     Move,
     Plan,
@@ -101,11 +102,11 @@ def pass_view(last_pass: BalancePass, saturated: tuple[str, ...]) -> PassView:
     )
 
 
-def describe_blocked(plan: Plan | None) -> str | None:
-    """Explain why the plan cannot reduce the busiest executor's load."""
-    if plan is None or plan.blocked is None:
+def describe_blocked(blocked: BlockedExecutor | None) -> str | None:
+    """Explain why a plan cannot reduce the busiest executor's load."""
+    if blocked is None:
         return None
-    return f"{plan.blocked.executor} cannot shed load: {messages.BLOCKS[plan.blocked.reason]}"
+    return f"{blocked.executor} cannot shed load: {messages.BLOCKS[blocked.reason]}"
 
 
 def plan_view(
@@ -133,7 +134,7 @@ def plan_view(
         stopped=plan.stop.value,
         stopped_why=messages.describe_stop(plan),
         blocked=plan.blocked.reason.value if plan.blocked else None,
-        blocked_why=describe_blocked(plan),
+        blocked_why=describe_blocked(plan.blocked),
         skipped=skipped or None,
         skipped_why=messages.SKIPS.get(skipped),
         before=_fleet_view(plan.before, executors),

@@ -17,12 +17,8 @@ from coordinator.api.admin.awaited_work import shown_status
 from coordinator.api.admin.balance_views import describe_blocked, hold_views, pause_view
 from coordinator.api.admin.leader_state import leader_view, soft_state_if_leader
 from coordinator.api.admin.pools import pool_views
-from coordinator.api.admin.request_views import (
-    executor_requests,
-    listed_shards,
-    most_failing,
-    slowest,
-)
+from coordinator.api.admin.request_findings import Reporter, find_worst
+from coordinator.api.admin.request_views import executor_requests, listed_shards, total_of
 from coordinator.api.admin.route_table import RouteTable
 from coordinator.api.admin.traffic import traffic_view
 from coordinator.api.dispatch.context import AppContext, RequestContext, timestamp
@@ -51,9 +47,11 @@ from coordinator.core.balancing.decisions.sampling import BOUND_MAX
 from coordinator.core.model.balance_series import BalancePoint
 from coordinator.core.model.shard import Shard
 from coordinator.core.placement.backoffs import backed_off
+from coordinator.core.placement.fleet_summary import build_fleet
 from coordinator.core.placement.owned_loads import with_loaded_open
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.pools import pooled_bound
+from coordinator.core.queries.blocked_executor import blocked_executor
 from coordinator.core.queries.failures import error_text, group_by_error
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
@@ -70,7 +68,6 @@ from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.capacity import has_known_capacity, is_saturated
 from coordinator.core.tracking.soft_state import SoftState
 from coordinator.leader.plan_worker import run_cooperatively
-from shard_coordinator.views import ShardRequestsView
 
 routes: Final = RouteTable()
 CELLS_MAX: Final = 3_000  # Shards listed individually: about 100 KB, and more than a screen shows.
@@ -78,7 +75,6 @@ CELLS_PER_EXECUTOR_MAX: Final = 400
 HEAVIEST_MAX: Final = 100
 FAILING_MAX: Final = 100
 KEYS_PER_ERROR_MAX: Final = 3
-REQUESTS_MAX: Final = 10
 CRASHES_MAX: Final = 100
 SERIES_MS: Final = 12 * 3600 * 1000
 _COLUMN_WORK: Final = 50
@@ -170,7 +166,9 @@ def _build_placement(
     bound = yield from pooled_bound(counted_in_bound, loads)
     columns = yield from _build_columns(namespace, soft, inputs, now, at_ms)
     heaviest = yield from _heaviest_shards(namespace, inputs, columns)
-    requests = yield from _worst_requests(namespace, soft, now)
+    reporters = yield from _reporters(namespace, soft, columns, now)
+    worst = yield from find_worst(reporters)
+    faults = {one.name: one.fault for one in reporters}
     hold_list = hold_views(namespace, soft, app)
     yield len(soft.failures) + _COLUMN_WORK * len(columns)
     # Count the same executors as GET /balance.
@@ -182,7 +180,7 @@ def _build_placement(
     stats = fleet_stats({name: loads[name].total for name in counted}, counted)
     holds = [*inputs.holdings.holds.values()]
     policy = namespace.info.policy.balancer
-    plan = soft.balancer.last_pass.plan if soft.balancer.last_pass else None
+    blocked = blocked_executor(namespace, soft, build_fleet(namespace, soft, now))
     choice = decide(namespace, soft, now, at_ms, facts)
     skipped = choice.why_not(soft.balancer.mode)
     widened = least_gaps(soft.balancer.mode, namespace, soft, inputs, now)
@@ -212,8 +210,8 @@ def _build_placement(
         holds=hold_list,
         skipped=skipped or None,
         skipped_why=messages.SKIPS.get(skipped),
-        blocked=plan.blocked.reason.value if plan and plan.blocked else None,
-        blocked_why=describe_blocked(plan),
+        blocked=blocked.reason.value if blocked else None,
+        blocked_why=describe_blocked(blocked),
         shards=len(namespace.shards),
         vacant=unassigned,
         reserved=reserved,
@@ -232,23 +230,26 @@ def _build_placement(
         unmeasured=holds.count(ShardHold.UNMEASURED),
         moves=dict(soft.stats.moves_total),
         pools=pool_views(namespace, soft, now) if namespace.has_limits else [],
-        executors=columns,
+        executors=[replace(one, request_fault=faults.get(one.executor)) for one in columns],
         heaviest=heaviest,
-        requests=requests,
+        requests=worst.shards,
+        requests_are_cut=worst.are_cut,
+        all_requests=total_of([one.requests for one in reporters]) if reporters else None,
+        request_findings=worst.findings,
+        request_finding_count=worst.finding_count,
     )
 
 
-def _worst_requests(
-    namespace: NamespaceState, soft: SoftState, now: float
-) -> Incremental[list[ShardRequestsView]]:
-    shards: list[ShardRequestsView] = []
-    for name in [*namespace.executors]:
-        if listed := listed_shards(namespace, soft, name, now):
-            shards += listed
-            worst = (*most_failing(shards, REQUESTS_MAX), *slowest(shards, REQUESTS_MAX))
-            shards = [*{one.key: one for one in worst}.values()]
-            yield _COLUMN_WORK * len(listed)
-    return shards
+def _reporters(
+    namespace: NamespaceState, soft: SoftState, columns: list[ExecutorColumn], now: float
+) -> Incremental[list[Reporter]]:
+    reporters = []
+    for one in columns:
+        if one.requests is not None:
+            shards = listed_shards(namespace, soft, one.executor, now)
+            reporters.append(Reporter(one.executor, one.host, one.pool, one.requests, shards))
+            yield _COLUMN_WORK * len(shards)
+    return reporters
 
 
 def _failing_views(soft: SoftState, shards: list[Shard]) -> list[FailingShard]:
@@ -311,6 +312,7 @@ def _build_columns(
             health_error=soft.health_checks.error(name),
             traffic=traffic_view(namespace, soft, name),
             requests=executor_requests(namespace, soft, name, now),
+            request_fault=None,
             has_capacity=has_known_capacity(namespace, soft, name),
             cells=cells,
             failing_cells=_failing_cells(namespace, soft, cells, now),

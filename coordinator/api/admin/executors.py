@@ -84,7 +84,9 @@ async def show_executor(ctx: RequestContext[None]) -> web.Response:
     view = _registered_view(ctx)
     if view is None:
         raise ApiError("executor_not_found", f"executor {ctx.executor!r} is not registered")
-    return ctx.respond_read(view, ctx.namespace)
+    soft, now = soft_state_if_leader(ctx), ctx.app.clock.monotonic()
+    requests = executor_requests(ctx.namespace, soft, ctx.executor, now, lists_shards=True)
+    return ctx.respond_read(msgspec.structs.replace(view, requests=requests), ctx.namespace)
 
 
 @routes.action(

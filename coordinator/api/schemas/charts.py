@@ -9,6 +9,7 @@ from shard_coordinator.views import (
     HoldView,
     PauseView,
     PoolView,
+    RequestsView,
     ShardRequestsView,
     TrafficView,
 )
@@ -60,6 +61,7 @@ class ExecutorColumn(Struct, frozen=True, kw_only=True):
     health_error: str  #: The last error of its own health check; empty unless that fails now.
     traffic: TrafficView | None  #: Its requests, if it is a web worker.
     requests: ExecutorRequestsView | None  #: Its shards' recent requests, if it reports any.
+    request_fault: str | None  #: `slow` or `with_errors`, if many of its shards are so.
     cells: list[Cell]
     """Its heaviest shards in descending order, as `[key, load, hold]`. The hold says why a shard
     cannot move: `pinned`, `in_flight`, `failing`, `failed_stop`, `busy`, `cooldown`, `unmeasured`,
@@ -96,6 +98,20 @@ class ErrorCount(Struct, frozen=True, kw_only=True):
     """Their error; empty if it is unknown. If over three differ, their common pattern."""
     shards: int  #: Number of shards.
     keys: list[str]  #: Up to three of them.
+
+
+class RequestFinding(Struct, frozen=True, kw_only=True):
+    """A host, an executor or a shard whose requests are slow or fail."""
+
+    kind: str  #: `host`, `executor` or `shard`.
+    name: str  #: Its name or key.
+    executors: list[str]  #: The executors concerned.
+    latency_s: float | None
+    """If it is slow, the mean latency of the shard, or that which many of its shards reach."""
+    usual_s: float  #: The latency with which that was compared.
+    is_failing: bool  #: Whether at least 5 % of the requests of the shard, or of many, fail.
+    requests: RequestsView  #: All of its requests.
+    last_error: str  #: The last error of the shard, or of its most failing one.
 
 
 class PlacementResponse(Struct, frozen=True, kw_only=True):
@@ -140,7 +156,13 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     pools: list[PoolView]  #: The pools; empty unless a pool or ceiling is configured.
     executors: list[ExecutorColumn]  #: The executors, sorted by name.
     heaviest: list[HeavyShard]  #: Up to 100 assigned shards, heaviest first.
-    requests: list[ShardRequestsView]  #: The ten shards with the most errors, then the ten slowest.
+    requests: list[ShardRequestsView]
+    """The ten shards with the most errors, then the ten slowest. Those that only share the
+    `request_fault` of their executor are left out."""
+    requests_are_cut: bool  #: Whether `requests` may lack shards because of its limits.
+    all_requests: RequestsView | None  #: The total of the executors, if any reports requests.
+    request_findings: list[RequestFinding]  #: Up to four hosts or executors, then four shards.
+    request_finding_count: int  #: Number of findings, with those that are not listed.
 
 
 class OwnedFigures(Struct, frozen=True, kw_only=True):

@@ -163,10 +163,16 @@ class RequestTotals(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
 
 
 class RecentRequests(RequestTotals, frozen=True, gc=False, forbid_unknown_fields=True):
-    """The requests of an executor or a shard that have ended within `window_s`."""
+    """The requests of an executor or a shard that have ended within `window_s`.
 
-    max_s: Measurement = 0.0  #: The longest duration.
+    While a shard's `running` requests have waited longer on average than those took, `timed` and
+    `total_s` describe the running ones.
+    """
+
+    max_s: Measurement = 0.0  #: The longest duration or wait.
     error: str = ""  #: A shard's last error. The first 256 characters are shown.
+    running: Count = 0
+    """Those that have had no response for a second. Send it only after `accepts_diagnostics`."""
 
 
 class RequestsReport(Struct, frozen=True, forbid_unknown_fields=True):

@@ -3,15 +3,17 @@
 from collections import Counter
 from collections.abc import Iterator
 from enum import StrEnum
-from itertools import filterfalse
+from itertools import filterfalse, islice
 from typing import Final
 
+from coordinator.core.failures.health.retries import Standing
 from coordinator.core.model.shard import Shard
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
 
 EXAMINED_MAX: Final = 5_000
 """Failing shards read for one description, so that an outage does not slow every scrape."""
+_RETRIES_EXAMINED_MIN: Final = 50  # for each executor
 
 
 class Health(StrEnum):
@@ -36,7 +38,29 @@ def health_of(
     series = soft.tasks.of_task_or_job(shard)
     if soft.fails_as_a_whole(shard.executor) or (series is not None and series.is_down):
         return Health.FAILING
-    return Health.RUNNING if soft.unstarted.since_ms(shard) is None else Health.STARTING
+    if soft.unstarted.since_ms(shard) is None:
+        return Health.RUNNING
+    return Health.FAILING if _has_not_recovered(soft, shard.key) else Health.STARTING
+
+
+def _has_not_recovered(soft: SoftState, key: str) -> bool:
+    known = soft.failures.get(key)
+    return known is not None and known.standing is not Standing.WORKS
+
+
+def _next_attempts(namespace: NamespaceState, soft: SoftState, executor: str) -> list[str]:
+    """The failed shards that are starting again on an executor with a current report."""
+    limit = max(_RETRIES_EXAMINED_MIN, EXAMINED_MAX // len(namespace.executors))
+    owned = namespace.owned(executor)
+    keys = islice(min(owned.keys(), soft.failures.keys(), key=len), limit)
+    shards = (namespace.shards[key] for key in keys if key in owned)
+    return [
+        shard.key
+        for shard in shards
+        if _has_not_recovered(soft, shard.key)
+        and soft.unstarted.since_ms(shard) is not None
+        and soft.tasks.of_task_or_job(shard) is None
+    ]
 
 
 def executor_health(
@@ -50,9 +74,9 @@ def executor_health(
         return Counter({Health.STARTING: owned})
     if soft.fails_as_a_whole(executor):
         return Counter({Health.FAILING: owned})
-    with_failing_job = len(soft.tasks.scheduled.get(executor, ()))
-    failing = min(owned, soft.tasks.failing_count(executor) + with_failing_job)
-    starting = min(owned - failing, soft.unstarted.count(namespace, executor))
+    retried = len(_next_attempts(namespace, soft, executor)) if soft.failures else 0
+    failing = min(owned, soft.tasks.count_owned_failing(namespace, executor) + retried)
+    starting = min(owned - failing, max(0, soft.unstarted.count(namespace, executor) - retried))
     running = owned - failing - starting
     return Counter({Health.STARTING: starting, Health.RUNNING: running, Health.FAILING: failing})
 
@@ -90,7 +114,7 @@ def _has_current_report(
 
 
 def all_failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str]:
-    """Like `failing_keys`, plus those with a failing job, a park or a failing owner.
+    """Like `failing_keys`, plus those with a failing job or owner, a park, or a next attempt.
 
     Keys can repeat.
     """
@@ -100,4 +124,6 @@ def all_failing_keys(namespace: NamespaceState, soft: SoftState) -> Iterator[str
         yield from filter(owned.__contains__, soft.tasks.scheduled.get(executor, ()))
         if soft.fails_as_a_whole(executor):
             yield from owned
+        elif soft.failures and executor in soft.unstarted:
+            yield from _next_attempts(namespace, soft, executor)
     yield from namespace.strikes.auto_parked

@@ -44,9 +44,13 @@ export function shardCommands(shard, context) {
   const line = (verb, options) => formatCommand(context, `shard ${verb}`, [shard.key], options);
   const isParked = shard.parked !== null;
   const jobs = (shard.jobs ?? []).filter((job) => job.state && job.state !== "off" && job.state !== "parked");
+  const hasFailingTask = shard.health === "failing" && !jobs.some((job) => job.state === "failing"); // a job has its own command
   return [
     { id: "inspect", effect: "Show this shard. Changes nothing.", line: line("inspect") },
-    isParked && { id: "undrain", effect: "Let this parked shard run again.", line: line("undrain", { reason }) },
+    (isParked || hasFailingTask) && {
+      id: "undrain", line: line("undrain", { reason }),
+      effect: shard.health === "failing" ? "Retry it at once." : "Let this parked shard run again.",
+    },
     shard.pinned && { id: "unpin", effect: "Remove its pin, so that it can move.", line: line("unpin", { reason }) },
     mayMove && {
       id: "move", effect: "Move it. It stops here, and starts on the other executor.",

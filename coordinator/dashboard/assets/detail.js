@@ -1,6 +1,6 @@
 // What the dialog says about a shard, an executor or a job.
 
-import { el, link } from "./dom.js";
+import { el, link, withCode } from "./dom.js";
 import { describeElsewhere } from "./drains.js";
 import { formatRoute, formatWhy } from "./events.js";
 import {
@@ -8,9 +8,10 @@ import {
   formatTime, formatUse, formatWork, humanize, unitFor,
 } from "./format.js";
 import { renderJobStates } from "./jobs.js";
-import { describeRequests, formatLatency } from "./requests.js";
+import { describeRequests, formatFailed, formatLatency, formatWait } from "./requests.js";
 
 const HEAVIEST_SHOWN = 10;
+const WORST_SHOWN = 5;
 
 function renderFields(pairs) {
   const present = pairs.filter(([, value]) => value !== null && value !== undefined && value !== "");
@@ -25,8 +26,8 @@ export function renderJob({ shards, total }, { open, nowMs }) {
 
 export function renderShard(shard, { pool, open, nowMs }) {
   return [
-    shard.why_here ? el("p", {}, `Why here: ${shard.why_here}.`) : null,
-    shard.why_no_move ? el("p", {}, `Balancing: ${shard.why_no_move}.`) : null,
+    shard.why_here ? el("p", {}, ...withCode(`Why here: ${shard.why_here}.`)) : null,
+    shard.why_no_move ? el("p", {}, ...withCode(`Balancing: ${shard.why_no_move}.`)) : null,
     renderFields([
       ["Owner", shard.executor ?? "none"],
       ["Host", shard.host],
@@ -108,8 +109,19 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
     ]),
     elsewhere && el("p", { class: "elsewhere" }, elsewhere),
     executor.waiting?.length ? renderSection("Waiting for", executor.waiting.map(formatPlacedWork)) : null,
+    ...renderWorst(executor.requests?.shards ?? [], open),
     column?.cells.length > 0 && renderHeaviest(column, open),
   ].filter(Boolean);
+}
+
+function renderWorst(shards, open) {
+  return [["Most failing shards", "errors"], ["Slowest shards", "mean_s"]].map(([title, figure]) => {
+    const worst = shards.filter((shard) => shard[figure]).sort((a, b) => b[figure] - a[figure]);
+    const items = worst.slice(0, WORST_SHOWN).map((shard) => el("li", { "data-key": shard.key }, link("shard", open, shard.key), " ",
+      el("span", { class: "quiet" }, figure === "errors" ? `${formatFailed(shard)}: ${shard.last_error}` : formatWait(shard))));
+    return items.length > 0 && el("section", { "data-key": title },
+      el("h3", {}, title, " ", el("small", {}, worst.length > items.length ? `the worst ${items.length}` : "")), el("ul", {}, ...items));
+  });
 }
 
 function renderHeaviest({ cells, shards, load: total }, open) {

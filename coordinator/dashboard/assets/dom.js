@@ -56,6 +56,11 @@ export function setTextWithCode(node, text) {
   node.replaceChildren(...parts.flatMap((part, index) => (index % 2 ? el("code", {}, part) : isolate(part))));
 }
 
+/** The children for a sentence in which names between backticks are code. Other backticks are a user's, and stay. */
+export function withCode(text) {
+  return text.split(/`([a-z_]+=?)`/).map((part, index) => (index % 2 ? el("code", {}, part) : part));
+}
+
 export function setVisible(node, isShown) {
   node.hidden = !isShown;
 }

@@ -28,6 +28,7 @@ const COUNTED_BY = { parked: "parked", wakes: "asleep" }; // lists, and the plac
 const PEERS_MS = 5000;
 export const EVENTS_WAIT_S = 25;
 const CALCULATE_MS = 20000; // plans and capacity tables occupy a thread on the leader
+const CALCULATE_PAUSE_RATIO = 5; // the least pause, as a multiple of the last calculation's time
 export const AUTO_CALCULATE_SHARDS_MAX = 20000; // above this, calculate only on request
 
 export class Feed {
@@ -40,6 +41,8 @@ export class Feed {
   #controllers = new Map();
   #pollers = new Map();
   #calculatedAt = -Infinity;
+  #calculatedFor = ""; // the executors that could get shards then
+  #calculationMs = 0;
   #peersAt = -Infinity;
   #since = "";
   #placement = null;
@@ -97,10 +100,12 @@ export class Feed {
   async calculate() {
     const [namespace, { signal }] = [this.#namespace, this.#controllers.get("namespace")];
     this.#calculatedAt = Infinity; // no other calculation starts by itself meanwhile
+    this.#calculatedFor = openExecutors(this.#placement?.body);
+    const startedAt = performance.now();
     for (const topic of ["plan", "capacity"]) {
       await this.#read({ topic, namespace }, signal, () => this.#api.get(paths[topic](namespace), { waitS: 50, signal }));
     }
-    if (!signal.aborted) this.#calculatedAt = performance.now();
+    if (!signal.aborted) [this.#calculatedAt, this.#calculationMs] = [performance.now(), performance.now() - startedAt];
   }
 
   // Abort a group's requests. Return the signal for its next ones, which is aborted if it must not run.
@@ -214,14 +219,20 @@ export class Feed {
   async #fetchPlacement(namespace, signal) {
     const response = await this.#api.get(paths.placement(namespace), { signal });
     signal.throwIfAborted();
-    const isDue = performance.now() - this.#calculatedAt >= CALCULATE_MS;
-    if (isDue && response.body.shards <= AUTO_CALCULATE_SHARDS_MAX) this.calculate();
     for (const [topic, field] of Object.entries(COUNTED_BY)) {
       if (response.body[field] !== this.#placement?.body[field]) this.hurry(topic);
     }
     // The leader caches a large placement for seconds. Receiving it again does not make it newer.
     if (response.body.at !== this.#placement?.body.at) this.#placement = response;
+    if (this.#isCalculationDue(response.body)) this.calculate();
     return this.#placement;
+  }
+
+  // A drain or a join outdates the last calculation at once.
+  #isCalculationDue(placement) {
+    const isOutdated = openExecutors(placement) !== this.#calculatedFor;
+    const pauseMs = Math.min(CALCULATE_MS, isOutdated ? CALCULATE_PAUSE_RATIO * this.#calculationMs : Infinity);
+    return placement.shards <= AUTO_CALCULATE_SHARDS_MAX && performance.now() - this.#calculatedAt >= pauseMs;
   }
 
   // These lists are requested only while the placement counts any. The leader reads every shard to find the parked ones.
@@ -236,6 +247,10 @@ export class Feed {
     this.#since = response.body.points.at(-1)?.at ?? response.body.shard_counts.at(-1)?.at ?? this.#since;
     return response;
   }
+}
+
+function openExecutors(placement) {
+  return placement?.executors.filter((one) => one.may_receive).map((one) => one.executor).join("\n") ?? "";
 }
 
 export function isCutOff(cluster) {

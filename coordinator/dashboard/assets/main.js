@@ -9,6 +9,7 @@ import { byId, setVisible } from "./dom.js";
 import { showDrains } from "./drains.js";
 import { showFailing } from "./failing.js";
 import { AUTO_CALCULATE_SHARDS_MAX, Feed } from "./feed.js";
+import { showFindings } from "./findings.js";
 import { HeaviestTable } from "./heaviest.js";
 import { LoadHistory } from "./history.js";
 import { showJobs } from "./jobs.js";
@@ -20,10 +21,10 @@ import { atOwners } from "./owners.js";
 import { showParked } from "./parked.js";
 import { showPools } from "./pools.js";
 import { LIVE_MS, Readings } from "./readings.js";
-import { showRequests } from "./requests.js";
+import { RequestsTable } from "./requests.js";
 import { loadedKeys } from "./search.js";
 import { describeLive, findStaleness, showCardAges, showStatus } from "./status.js";
-import { EventsTable, ExecutorsTable, showCapacity, showPlan } from "./tables.js";
+import { CapacityCard, EventsTable, ExecutorsTable, showPlan } from "./tables.js";
 import { showHolds, showLastMove, showLeader, showTiles } from "./tiles.js";
 import { showWakes } from "./wakes.js";
 
@@ -60,6 +61,8 @@ const chart = new Chart();
 const map = new PlacementMap(open);
 const executors = new ExecutorsTable(open);
 const heaviest = new HeaviestTable(open);
+const requests = new RequestsTable(open);
+const capacityCard = new CapacityCard();
 const events = new EventsTable(open, () => feed.loadOlderEvents());
 
 // Each function draws the views of one topic of the namespace. Without a body, it empties them.
@@ -76,7 +79,8 @@ const VIEWS = {
     showTiles(drawn);
     showHolds(placement?.holds ?? [], api.endpoint);
     showFailing(placement ?? { errors: [], failing: 0 }, open);
-    showRequests(placement?.requests ?? [], open);
+    showFindings(placement, open);
+    requests.show(placement);
     showPools(placement?.pools ?? [], open);
     drawDrains();
     drawCalculations();
@@ -111,7 +115,7 @@ function drawCalculations() {
   const absence = isLarge ? "Not calculated automatically for this many shards. Click Calculate." : "–";
   const [plan, capacity] = [readings.get("plan"), readings.get("capacity")];
   showPlan(plan.error ? null : plan.body, state.drawn, plan.error?.message ?? absence);
-  showCapacity(capacity.error ? null : capacity.body, state.drawn, capacity.error?.message ?? absence);
+  capacityCard.show(capacity.error ? null : capacity.body, state.drawn, capacity.error?.message ?? absence);
 }
 
 // Readings

@@ -22,6 +22,7 @@ export function displayStatus(executor) {
   if (executor.saturated) return "no_time_left";
   if (executor.status !== "active") return executor.status;
   if (2 * executor.failing > executor.shards) return "failing";
+  if (executor.request_fault) return executor.request_fault;
   return executor.shards > 0 && executor.starting >= executor.shards ? "starting" : "active";
 }
 
@@ -236,8 +237,21 @@ export function showPlan(plan, placement, absence) {
   setVisible(byId("plan-table"), plan.moved.length > 0);
 }
 
-export function showCapacity(report, placement, absence) {
-  setText(byId("capacity-scope"), report && placement ? describeScope(placement) : "");
+export class CapacityCard {
+  #report = null;
+  #scope = "";
+
+  // A report is older than the placement. Its label follows that only while both count the same executors.
+  show(report, placement, absence) {
+    if (report !== this.#report) [this.#report, this.#scope] = [report, ""];
+    const openCount = placement?.executors.filter((executor) => executor.may_receive).length;
+    if (report && report.executors === openCount) this.#scope = describeScope(placement);
+    setText(byId("capacity-scope"), this.#scope);
+    showCapacity(report, placement, absence);
+  }
+}
+
+function showCapacity(report, placement, absence) {
   if (!report) return showAbsence("capacity", absence);
   const hasLimits = placement?.pools.length > 0;
   const { format } = unitFor(report.has_capacity, report.high_mark);

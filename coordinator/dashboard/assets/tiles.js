@@ -3,8 +3,11 @@
 import { adaptCommands } from "./commands.js";
 import { byId, el, renderList, setText, setTextWithCode, setVisible } from "./dom.js";
 import { findLastMove } from "./events.js";
-import { formatAge, formatCount, formatEventWord, formatInteger, formatPercent, humanize } from "./format.js";
+import { formatAge, formatCount, formatEventWord, formatInteger, formatNumber, formatPercent, humanize } from "./format.js";
+import { formatLatency } from "./requests.js";
 import { displayStatus } from "./tables.js";
+
+const NOTABLE_ERROR_RATIO = 0.01;
 
 function clearTiles(...names) {
   for (const name of names) {
@@ -21,7 +24,21 @@ export function showLeader(cluster, isCurrent, api) {
     isCurrent ? `term ${cluster.term}, ${reachable} of ${cluster.nodes.length} nodes reachable` : "no current status");
 }
 
+function showRequestsTile(requests) {
+  setVisible(byId("tile-requests-box"), Boolean(requests));
+  if (!requests) return;
+  const { per_s: rate, errors, error_ratio: ratio, mean_s: meanS, running } = requests;
+  setText(byId("tile-requests"), `${formatNumber(rate)}/s`);
+  setText(byId("tile-requests-more"), [
+    errors ? `${ratio < 0.001 ? "under 0.1 %" : formatPercent(ratio)} fail` : "no errors",
+    meanS !== null && `mean ${formatLatency(meanS)}`,
+    running && `${formatInteger(running)} running for over 1 s`,
+  ].filter(Boolean).join(", "));
+  byId("tile-requests-more").classList.toggle("bad", ratio >= NOTABLE_ERROR_RATIO);
+}
+
 export function showTiles(placement) {
+  showRequestsTile(placement?.all_requests);
   if (!placement) {
     clearTiles("executors", "shards", "spread", "balancer");
     setText(byId("map-moves"), "");
@@ -33,6 +50,7 @@ export function showTiles(placement) {
   setText(byId("tile-executors"), formatInteger(all.length));
   setText(byId("tile-executors-more"), all.length === 0 ? "none is running"
     : [...statusCounts].map(([name, number]) => `${formatInteger(number)} ${humanize(name)}`).join(", "));
+  byId("tile-executors-more").classList.toggle("bad", all.some((executor) => executor.request_fault));
   setText(byId("tile-shards"), formatInteger(placement.shards));
   const waiting = placement.pools.reduce((sum, pool) => sum + pool.waiting, 0);
   setText(byId("tile-shards-more"), [

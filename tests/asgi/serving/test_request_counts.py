@@ -98,3 +98,48 @@ async def test_only_server_errors_fail_and_only_plain_responses_have_a_latency(w
         return requests and requests.last_error
 
     assert await until(read_error) == "the response had the status 500"
+
+
+@pytest.mark.long
+async def test_a_hung_request_is_slow_and_those_behind_it_fail_but_no_poll_or_stream(workers):
+    app, may_end = FastAPI(), workers.slow_requests_may_end
+
+    @app.get("/{key}/wait")
+    @app.get("/{key}/poll")
+    async def wait(key: str):
+        await may_end.wait()
+
+    @app.get("/{key}/stream")
+    async def stream(key: str):
+        async def parts():
+            yield b"a"
+            await may_end.wait()
+
+        return StreamingResponse(parts(), media_type="text/event-stream")
+
+    options = {"key": "/{key}", "long_polls": lambda request: request.path.endswith("/poll")}
+    options |= {"max_concurrent_requests": 2, "timeout_s": 5}
+    app.add_middleware(ShardMiddleware, **workers.join_options("a"), **options)
+    await workers.serve("a", app)
+
+    async def figures(key):
+        return (await workers.operator.shard(NAMESPACE, key)).requests
+
+    async def has(key, **expected):
+        seen = await figures(key)
+        return seen and all(getattr(seen, name) == expected[name] for name in expected) and seen
+
+    await workers.operator.declare_shards(NAMESPACE, ["hung", "open", "late", "left"])
+    async with workers.open_response("/open/stream", via="a"), asyncio.TaskGroup() as tasks:
+        for path in ("/open/poll", "/hung/wait"):
+            tasks.create_task(workers.get(path, via="a"))
+        await until(lambda: has("hung", running=1, errors=0))
+        late = tasks.create_task(workers.get("/late/wait", via="a"))
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(workers.get("/left/wait", via="a"), 2.5)
+        assert (await late).status == 503
+        assert "no slot" in (await until(lambda: has("late", errors=1))).last_error
+        assert (await figures("left")).errors == 1
+        assert (await figures("hung")).mean_s > 4
+        assert await figures("open") is None
+        may_end.set()

@@ -32,7 +32,7 @@ from shard_coordinator.asgi.base.messages import App, Receive, Scope, Send
 from shard_coordinator.asgi.base.record import record_of
 from shard_coordinator.asgi.base.slot_requests import Outcome, SlotRequest
 from shard_coordinator.ownership.activity import Use
-from shard_coordinator.ownership.requests import takes_requests
+from shard_coordinator.ownership.requests import caller_left, takes_requests
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -129,7 +129,9 @@ class Slots:
         queue.members += 1
         request.outcome = Outcome.MOVED
         try:
-            request.outcome = await self._wait(queue, request, scope)
+            outcome = request.outcome = await self._wait(queue, request, scope)
+            if outcome is not Outcome.GRANTED:
+                _note_refusal(request, scope)
         finally:
             self._stop_waiting(queue, request, Outcome.MOVED)  # it may have been cancelled
             if request.outcome is not Outcome.GRANTED:
@@ -303,6 +305,13 @@ class Slots:
         period = int(now // _DURATIONS_S)
         longest_s = max(self._longest_s.get(period, 0.0), self._longest_s.get(period - 1, 0.0))
         return min(2 * longest_s, self._move_wait_max_s)
+
+
+def _note_refusal(request: SlotRequest, scope: Scope) -> None:
+    if request.outcome is Outcome.OVERLOADED:
+        record_of(scope).refusal = "the worker had no slot for it (`max_concurrent_requests`)"
+    elif request.outcome is Outcome.CLIENT_LEFT:
+        record_of(scope).refusal = caller_left(lease_now_s() - request.arrived_at)
 
 
 def _slot_request(scope: Scope) -> SlotRequest:

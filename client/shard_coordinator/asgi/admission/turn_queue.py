@@ -28,6 +28,7 @@ from shard_coordinator.asgi.base.messages import App, Client, Scope, Send, is_wr
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import UNAVAILABLE, respond
 from shard_coordinator.asgi.servers.body_limit import stated_length
+from shard_coordinator.ownership.requests import caller_left
 from shard_coordinator.ownership.shard import Shard
 
 _log: Final = logging.getLogger(__name__)
@@ -62,6 +63,7 @@ class _Request(Waiter):
         follows_key: bool,
     ) -> None:
         self.follows_key = follows_key
+        self.since: Final = lease_now_s()
         self.shard: Final = shard
         self.scope: Final = scope
         self.client: Final = client
@@ -91,7 +93,7 @@ class TurnQueue:
         if client is not None and runs_without_client(scope):
             await client.keep_body()
         request = _Request(shard, scope, client, follows_key=follows_key)
-        self._new[request] = lease_now_s() + _LATE_S
+        self._new[request] = request.since + _LATE_S
         self._schedule_check()
         try:
             return await self.turns.wait(shard, request)
@@ -173,11 +175,13 @@ class TurnQueue:
 
     async def _watch(self, request: _Request, client: Client) -> None:
         if await client.client_left() and self._may_drop(request):
+            record_of(request.scope).refusal = caller_left(lease_now_s() - request.since)
             if runs_without_client(request.scope):
                 self._report_overload(_DROPPED, request)
             self._refuse(request)
 
     def _report_overload(self, template: str, request: _Request) -> None:
+        record_of(request.scope).refusal = "the worker is overloaded, and had no turn for it"
         self._counts.errors["overloaded"] += 1
         if self._log_throttle.allows(lease_now_s(), template):
             _log.warning(

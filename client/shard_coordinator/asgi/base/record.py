@@ -52,6 +52,8 @@ class RequestRecord(Struct):
     """Called when `Client.read_bytes` has grown, while it waits for a turn."""
     is_refused: bool = False
     """It must not run, and gets `refuse` instead."""
+    refusal: str = ""
+    """Why it has got no slot or no turn, if operators see that as an error of its shard."""
     release_slot: Callable[[], object] | None = None
     """Set once it has a slot."""
     awaits_save: bool = False

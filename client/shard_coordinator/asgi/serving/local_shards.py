@@ -17,7 +17,7 @@ from shard_coordinator.asgi.base.messages import App, Client, Receive, Scope, Se
 from shard_coordinator.asgi.base.record import is_long_poll, record_of
 from shard_coordinator.asgi.base.responses import respond
 from shard_coordinator.asgi.base.slot_requests import Outcome
-from shard_coordinator.asgi.exchange import Exchange
+from shard_coordinator.asgi.exchange import Exchange, method_of
 from shard_coordinator.asgi.polls import PollExchange
 from shard_coordinator.asgi.rejection import Reject, RejectedShard, as_rejection
 from shard_coordinator.asgi.servers.signals import let_children_be_terminated
@@ -35,7 +35,7 @@ from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.scope import Scope as RunScope
 from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
 from shard_coordinator.ownership.load import LoadRecorder
-from shard_coordinator.ownership.requests import Request, takes_requests
+from shard_coordinator.ownership.requests import Request, count_refusal, takes_requests
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.transactions.blocks import open_blocks
 from shard_coordinator.wire.hashing import is_left_over
@@ -200,6 +200,9 @@ class LocalShards:
     ) -> Awaitable[None]:
         """Run the application, or refuse the request. The caller must not suspend after `admit`."""
         record = record_of(scope)
+        if record.refusal:
+            count_refusal(shard, method_of(scope), record.refusal)
+            record.refusal = ""
         if record.is_refused:
             return refuse(app, scope, send)
         if open_blocks.get():
@@ -213,6 +216,7 @@ class LocalShards:
     ) -> None:
         if (entry := self._states.get(shard)) is None:  # the state generator failed, and was logged
             self.counts.errors["shard_failed"] += 1
+            count_refusal(shard, method_of(scope), "the shard's `state` has failed")
             await respond(app, scope, send, 503, "The shard has failed.")
             return
         state, measure, new_charge, response_time, clean_ups = entry
@@ -235,7 +239,7 @@ class LocalShards:
         else:
             exchange = Exchange(scope, send, busy)
         try:
-            with Request(shard, exchange, None, exchange.method):
+            with Request(shard, exchange, None, method_of(scope)):
                 if isinstance(state, StoredKeys):
                     await measure(state.serve(app, scope, receive, exchange.send))
                 elif isinstance(state, RejectedShard):

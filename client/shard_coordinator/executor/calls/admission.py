@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator.executor.calls.counts import CallCounts
 from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming, Phase
 from shard_coordinator.executor.calls.limits import CallLimits
 from shard_coordinator.executor.calls.methods import Served
@@ -22,6 +23,7 @@ from shard_coordinator.routing.attempts import RETRY_MAX_S
 from shard_coordinator.routing.receipts import Receiver
 
 _REFUSAL_MARGIN_S: Final = 1.0  # so that a refusal reaches its caller before the deadline
+_TOO_LATE: Final = "its owner could not begin it in time"
 _WAIT_MAX_S: Final = 86_400.0  # a caller's timeout may be infinite, and a timer may not
 
 
@@ -37,6 +39,7 @@ class Admission:
     ) -> None:
         self.tasks: Final[set[asyncio.Task[None]]] = set()
         """Those of the calls that have had to wait, before or in their handler."""
+        self.counts: Final = CallCounts(served, runner.requests)
         self._served: Final = served
         self._lookups: Final = runner.lookups
         self._pacer: Final = runner.pacer
@@ -69,6 +72,8 @@ class Admission:
         """Only the owner may end a call. A router also tries a former owner, and the next one."""
         if self._shard_for(call.frame, served) is None:
             outcome, text = Outcome.REJECTED, NOT_HERE
+        else:
+            self.counts.count_failure(call, text)
         call.fail(outcome, text)
 
     def at_once(self, call: Incoming, served: Served) -> Shard | None:
@@ -122,10 +127,14 @@ class Admission:
             # Without an answer, its caller could not know that it has not begun.
             left_s = min(call.frame.left_s, _WAIT_MAX_S)
             wait_s = max(left_s / 2, left_s - _REFUSAL_MARGIN_S)
-            text = "its owner could not begin it in time"
-            call.timer = self._loop.call_later(
-                wait_s, call.refuse_unless_begun, Outcome.OVERLOADED, text
-            )
+            call.timer = self._loop.call_later(wait_s, self._refuse_unless_begun, call)
+
+    def _refuse_unless_begun(self, call: Incoming) -> None:
+        """Tell the caller that the call will not begin, if that is still possible."""
+        if call.phase is not Phase.BEGUN and not call.is_over:
+            self.counts.count_failure(call, _TOO_LATE)
+            call.fail(Outcome.OVERLOADED, _TOO_LATE)
+            call.drop()
 
     def release(self, call: Incoming, served: Served) -> None:
         """Give the places of a call that has ended to others."""

@@ -10,6 +10,7 @@ from msgspec import Struct
 from shard_coordinator.executor.calls.threads import Turn
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.call_frames import Ask, Outcome
+from shard_coordinator.ownership.requests import Request
 
 NOT_HERE: Final = "the shard does not run there"
 
@@ -54,6 +55,7 @@ class Incoming(Struct, eq=False):
     timer: asyncio.TimerHandle | None = None  # if it has had to wait before it began
     request: object = None  # once it is decoded
     turn: Turn | None = None  # for a plain handler
+    entered: Request | None = None  # once it has had to wait inside that
     trace: Trace | None = None
     has_failed_save: bool = False
     keeps_raised: bool = False  # for its interceptors
@@ -78,9 +80,3 @@ class Incoming(Struct, eq=False):
         self.is_over = True
         if self.phase is Phase.WAITING and self.task is not None:
             self.task.cancel()
-
-    def refuse_unless_begun(self, outcome: Outcome, text: str) -> None:
-        """Tell the caller that the call will not begin, if that is still possible."""
-        if self.phase is not Phase.BEGUN:
-            self.fail(outcome, text)
-            self.drop()

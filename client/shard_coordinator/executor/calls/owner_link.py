@@ -38,6 +38,8 @@ class OwnerLink(BaseLink):
         valid_digests: Callable[[], Collection[str]],
         begin: Callable[[Incoming], object],
         memory: SharedMemory,
+        *,
+        count_error: Callable[[Drop, Incoming | None], object] = lambda _drop, _call: None,
     ) -> None:
         super().__init__()
         self.channels = {}
@@ -46,6 +48,7 @@ class OwnerLink(BaseLink):
         self._digests = digests_of(tickets)
         self._valid_digests: Final = valid_digests
         self._begin: Final = begin
+        self._count_error: Final = count_error
         self._unsent: list[Answer] = []
         self._unsent_bytes = 0
         self._unread: Final = UnreadAnswers(memory)
@@ -78,14 +81,20 @@ class OwnerLink(BaseLink):
                 else:
                     call.fail(*refusal)
             elif isinstance(frame, Drop):
-                if (dropped := self.channels.pop(frame.number, None)) is not None:
-                    dropped.drop()
+                self._drop(frame)
             else:
                 self._digests = digests_of(frame.tickets)
                 refusal = self._refusal(0)
         self._is_flush_due = was_due
         self.flush()
         return self._rejections <= _REJECTIONS_MAX
+
+    def _drop(self, frame: Drop) -> None:
+        call = self.channels.pop(frame.number, None)
+        if frame.error and self.has_ticket:
+            self._count_error(frame, call)
+        if call is not None:
+            call.drop()
 
     def _refusal(self, count: int) -> tuple[Outcome, str] | None:
         """Return why the link's calls cannot begin now, if so."""

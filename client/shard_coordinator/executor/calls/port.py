@@ -112,5 +112,12 @@ class CallPort(LinkServer):
         return "", NO_TICKET if digests_of(proof).isdisjoint(self._valid_digests()) else ""
 
     def _open_link(self, wire: Wire, proof: str) -> OwnerLink:
-        link = OwnerLink(wire, proof, self._valid_digests, self._stages.begin, self._unread_memory)
+        link = OwnerLink(
+            wire,
+            proof,
+            self._valid_digests,
+            self._stages.begin,
+            self._unread_memory,
+            count_error=self._stages.counts.count_reported,
+        )
         return wire.attach(link)

@@ -41,6 +41,7 @@ class Stages:
         interceptors: tuple[OwnerInterceptor, ...],
     ) -> None:
         self._admission: Final = Admission(served, runner, receiver, states)
+        self.counts: Final = self._admission.counts
         self._handlers: Final = Handlers(states, recorder)
         self._handle: Final = intercepted(interceptors, self._handlers.handle)
         self._saves: Final = Saves(states, runner.participants)
@@ -72,9 +73,9 @@ class Stages:
         admission, handle = self._admission, self._handle
         try:
             shard = admission.at_once(call, served) or await admission.wait(call, served)
-            if shard is None or not decode(call, served):
+            if shard is None or not decode(call, served, self.counts):
                 return
-            with admission.enter(call, served, shard):
+            with admission.enter(call, served, shard) as request:
                 if (stores := self._saves.stores_of(served, shard)) is None:
                     steps = handle(call, served, shard, None)
                 else:
@@ -86,6 +87,7 @@ class Stages:
                 except StopIteration as end:
                     outcome, value = end.value
                 else:
+                    call.entered = request
                     outcome, value = await self._pacer.later_steps(steps, waiter)
             call.answer(outcome, value)
         except Exception as error:  # noqa: BLE001 - user code, or a store

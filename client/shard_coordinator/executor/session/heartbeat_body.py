@@ -16,6 +16,7 @@ from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.ownership.activity import Activity
+from shard_coordinator.ownership.request_counts import for_older_leader
 from shard_coordinator.wire.protocol import Heartbeat, ProcessSignals
 from shard_coordinator.wire.traffic import Traffic, bounded
 
@@ -75,7 +76,10 @@ class HeartbeatBody:
         """Add the optional fields."""
         runner, waits, other = self._runner, self._runner.waits, self._other_work
         process = self._read_process(now)  # this also updates the capacity
-        failing, requests = runner.failures.report(now), runner.requests.report()
+        failing = runner.failures.report(now)
+        requests = runner.requests.report(runner.lookups.long_requests(now))
+        if requests is not None and not self.sends_diagnostics:
+            requests = for_older_leader(requests)
         for participant in self._participants:
             heartbeat = participant.add_to(heartbeat)
         return replace(

@@ -1,7 +1,7 @@
 """Finds an executor's shards for requests and reports. `ShardRunner` adds and removes them."""
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any, Final
 
 from shard_coordinator.executor.shards.departures import Departures
@@ -9,6 +9,7 @@ from shard_coordinator.executor.shards.shard_run import ShardRun
 from shard_coordinator.ownership.activity import Rank, Use
 from shard_coordinator.ownership.blocks import Block
 from shard_coordinator.ownership.chains import admits, rank_of_local_call
+from shard_coordinator.ownership.request_counts import LONG_REQUEST_S
 from shard_coordinator.ownership.shard import Shard
 
 
@@ -114,6 +115,14 @@ class ShardLookups:
         """Return the age in seconds of the oldest running work of each shard that has any."""
         work = {shard.key: shard.activity.work() for shard in self.in_use()}
         return {key: max(0.0, now - min(began.values())) for key, began in work.items() if began}
+
+    def long_requests(self, now: float) -> Iterator[tuple[str, float]]:
+        """Yield the key and the age of each long request without a response, but of no poll."""
+        for shard in self.in_use():
+            for use, began_at in shard.activity.work().items():
+                is_long = now - began_at >= LONG_REQUEST_S and use.is_unanswered
+                if is_long and (age_s := use.latency_s(now - began_at)) is not None:
+                    yield shard.key, age_s
 
     def key_of_task(self, task: asyncio.Task[Any]) -> str | None:
         """Return the key of the shard whose run has the task. Thread-safe."""

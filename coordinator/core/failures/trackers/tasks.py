@@ -90,6 +90,7 @@ class TaskFailureTracker:
         self.scheduled: dict[str, dict[str, FailureSeries]] = {}
         """By executor, the shards that have a failing job. They are no evidence about tasks."""
         self._failing_counts: Counter[str] = Counter()
+        self._revisions: dict[str, int] = {}  # of each executor's assignments, at its last report
         self.evidence: dict[str, dict[Signal, Evidence]] = {}
         """By executor that reports failures. The silence of the others proves nothing."""
         self.stop_orders: dict[str, StopOrder] = {}
@@ -123,6 +124,7 @@ class TaskFailureTracker:
                 # In this heartbeat's response, so that a retry is a single attempt.
                 self.stop_orders[key] = StopOrder(series, blames_shard=True)
         self._failing_counts[name] = len(self.down(namespace, name))
+        self._revisions[name] = namespace.assignments_revision(name)
         self._weigh(namespace, heartbeat, started)
 
     def _is_relapse(self, key: str, series: FailureSeries) -> bool:
@@ -184,6 +186,7 @@ class TaskFailureTracker:
         """Drop the report of an incarnation that has ended."""
         self._series.pop(executor, None)
         self._failing_counts.pop(executor, None)
+        self._revisions.pop(executor, None)
         self.evidence.pop(executor, None)
         self.retry_orders.pop(executor, None)
         self.scheduled.pop(executor, None)
@@ -225,6 +228,18 @@ class TaskFailureTracker:
     def failing_count(self, executor: str) -> int:
         """Count the tasks that are `down`. It reads no series, so it is cheap."""
         return self._failing_counts[executor]
+
+    def count_owned_failing(self, namespace: NamespaceState, executor: str) -> int:
+        """Count the shards whose task or job fails, without those that have left since the report.
+
+        It reads the series only from a change of the assignments until the next heartbeat.
+        """
+        jobs = self.scheduled.get(executor, {})
+        if self._revisions.get(executor) == namespace.assignments_revision(executor):
+            return self._failing_counts[executor] + len(jobs)
+        owned = namespace.owned(executor)
+        with_job = sum(owned.get(key) == series.epoch for key, series in jobs.items())
+        return len(self.down(namespace, executor)) + with_job
 
     def order_for(self, shard: Shard) -> StopOrder | None:
         """The order that ends, or has ended, the shard's latest assignment."""

@@ -25,6 +25,7 @@ from coordinator.core.placement.fleet_summary import (
 )
 from coordinator.core.planner import BlockedReason, Plan, StopReason, fleet_stats
 from coordinator.core.planner.capacity import is_within
+from coordinator.core.queries.blocked_executor import blocked_executor
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
 from coordinator.core.queries.conditions.running_work import find_held_by_work
 from coordinator.core.queries.pools import executors_needed
@@ -130,22 +131,19 @@ def blocked(seen: Observation) -> Iterator[Finding]:
         )
         names = _example(seen, held.name, BlockedReason.BUSY)
         yield Finding(message, BlockedReason.BUSY.value, Severity.NOTICE, names=names)
-    plan = _last_plan(seen.soft)
-    if plan is None or plan.blocked is None:
+    if (block := blocked_executor(seen.namespace, seen.soft, seen.fleet)) is None:
         return
-    reason = plan.blocked.reason
+    reason = block.reason
     if idle_reason and (idle_reason, reason) != (LISTENING, BlockedReason.MEMORY):
         return
     if held is not None and reason is BlockedReason.BUSY:
         return
-    message = f"Executor {plan.blocked.executor} is not relieved: {messages.BLOCKS[reason]}."
+    message = f"Executor {block.executor} is not relieved: {messages.BLOCKS[reason]}."
     if reason is BlockedReason.MEMORY:  # `saturation` reports it if the executor has no time left
         yield Finding(message, reason.value, Severity.NOTICE)
         return
     severity = None if reason in LASTING_BLOCKS else Severity.INFO
-    yield Finding(
-        message, reason.value, severity, names=_example(seen, plan.blocked.executor, reason)
-    )
+    yield Finding(message, reason.value, severity, names=_example(seen, block.executor, reason))
 
 
 def _example(seen: Observation, executor: str, reason: BlockedReason) -> dict[str, str]:
