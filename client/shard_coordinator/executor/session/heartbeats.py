@@ -486,8 +486,6 @@ def _with_advice(
             "set SHARDCTL_TOKEN_FILE or SHARDCTL_TOKEN to a token for this executor,"
             " or pass `token_file` if you pass `endpoints`"
         )
-    elif isinstance(refusal, errors.Invalid) and profile.call_address:
-        advice = "an executor that serves methods needs nodes of 0.21.0 or later"
     else:
         return refusal
     return type(refusal)(
