@@ -49,8 +49,8 @@ _SESSION: Final = "shard_coordinator.session"
 _WAITED_S: Final = "shard_coordinator.waited_s"  # how much of `timeout_s` the request has used
 _UNSENT_STATE: Final = "shard_coordinator.unsent_state"
 _UNSET: Final = "shard_coordinator.unset"  # names in the state whose values could not be sent
-# By part of the scope, the values that MessagePack would change. A worker of 0.20.0 ignores them,
-# so they also count as not sent, and replace their placeholders in the owner.
+# By part of the scope, the values that MessagePack would change. They also count as not sent, and
+# replace their placeholders in the owner.
 _TYPED: Final = "shard_coordinator.typed"
 _SCOPE_KEYS: Final = {
     RECORD,
