@@ -102,6 +102,8 @@ _VALUES_BY_FIELD: dict[str, Sequence[Any]] = {
     "needs_confirmation": (False, True, True),
     "cancels_wakes": (False, False, True),
     "is_own_timeout": (False, True),
+    "has_wakes": (False, True),
+    "clock_lead_ms": (0, 0, 1),
     "only_asleep": (False, False, True),
     "is_crash": (False, True, True),
     "is_batched": (False, False, True),

@@ -254,7 +254,8 @@ class Acks(Struct, frozen=True, omit_defaults=True):
     only_new: bool = False  # of `idle`, only the shards in their first assignment end
     confirms_ends: bool = False  # an `idle` shard runs again unless `ends` lists it
     ends: list[EndRef] = []
-    now_ms: int = 0  # the executor's clock, with `ends`
+    has_wakes: bool = False  # the stopped shards may have later work
+    now_ms: int = 0  # the executor's clock, with `ends` or `has_wakes`
 
 
 class IdleOffer(Struct, frozen=True):

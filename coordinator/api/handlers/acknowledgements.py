@@ -116,7 +116,8 @@ def _clean_stops(ctx: RequestContext[AcksRequest]) -> list[Claim]:
 
 
 def _confirmed_ends(ctx: RequestContext[AcksRequest]) -> list[ConfirmedEnd]:
-    now_ms = _earlier_clock_ms(ctx) + 1  # rounded up, so that no key wakes before its time
+    now_ms = ctx.app.clock.wall_ms() - _clock_lead_ms(ctx)
+    now_ms += 1  # rounded up, so that no key wakes before its time
     takes_missing = keeps_wakes(ctx.app)
     return [
         ConfirmedEnd(
@@ -131,10 +132,10 @@ def _confirmed_ends(ctx: RequestContext[AcksRequest]) -> list[ConfirmedEnd]:
     ]
 
 
-def _earlier_clock_ms(ctx: RequestContext[AcksRequest]) -> int:
+def _clock_lead_ms(ctx: RequestContext[AcksRequest]) -> int:
     """Nobody knows which clock is right. An early wake is harmless, and a late one is not."""
-    own_ms, executors_ms = ctx.app.clock.wall_ms(), ctx.body.now_ms
-    return executors_ms if 0 < executors_ms <= own_ms - _CLOCK_LEAD_MS else own_ms
+    lead_ms = ctx.app.clock.wall_ms() - ctx.body.now_ms
+    return lead_ms if ctx.body.now_ms and lead_ms >= _CLOCK_LEAD_MS else 0
 
 
 async def _acknowledge(
@@ -165,6 +166,8 @@ async def _acknowledge(
         clean_stops=tuple(clean_stops),
         ends=tuple(ends),
         never_started=tuple(never_started),
+        has_wakes=body.has_wakes and keeps_wakes(ctx.app),
+        clock_lead_ms=_clock_lead_ms(ctx) if keeps_wakes(ctx.app) else 0,
     )
     outcome = await ctx.app.store.execute(command)
     if isinstance(outcome, Refused):

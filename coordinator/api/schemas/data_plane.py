@@ -54,8 +54,8 @@ class HeartbeatResponse(Struct, kw_only=True):
     """Acknowledgements may include `confirms_ends` and `ends`. False until every node has been
     upgraded."""
     keeps_wakes: bool = False
-    """Requests may include `wake`, `is_missing`, `now_ms` and `due_by_ms`. False until
-    every node has been upgraded."""
+    """Requests may include `wake`, `is_missing`, `has_wakes`, `now_ms` and `due_by_ms`. False
+    until every node has been upgraded."""
     now_ms: int = 0  #: The leader's clock in Unix milliseconds.
     is_fixed: bool | UnsetType = UNSET  #: True in a fixed namespace, whose shards never end.
     wakes_are_full: bool | UnsetType = UNSET
@@ -210,6 +210,9 @@ class AcksRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True)
     """Keep the `idle` shards that have had an earlier assignment."""
     confirms_ends: bool = False
     """Each `idle` shard runs again unless you list it in `ends`. It needs `accepts_ends`."""
+    has_wakes: bool = False
+    """You set wakes. A shard that you stop without an end gets a due wake, which stays until an
+    owner answers it. It needs `keeps_wakes`."""
     now_ms: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """Your clock in Unix milliseconds. If the leader's is a second or more ahead, each `wake_in_s`
     counts from this time. It needs `keeps_wakes`."""

@@ -116,6 +116,10 @@ class Acknowledge:
     """This releases nothing either."""
     never_started: tuple[str, ...] = field(default=(), metadata=since_format(WAKES_FORMAT))
     """The keys in `failed` that have not started under any epoch."""
+    has_wakes: bool = field(default=False, metadata=since_format(KEPT_WAKES_FORMAT))
+    """Whether the executor sets wakes, so that the shards which it has stopped may need one."""
+    clock_lead_ms: int = field(default=0, metadata=since_format(KEPT_WAKES_FORMAT))
+    """How far `at_ms` is ahead of the executor's clock. Wakes follow the earlier of the two."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -44,6 +44,8 @@ class WakeEvent(Enum):
     """The owner asks to end the shard, and will confirm that."""
     END_UNDONE = auto()
     """The confirmation has not come, or an operator wants the shard."""
+    OWNER_LEFT = auto()
+    """An owner with wakes has stopped the shard without an answer, as in a deploy."""
     ANSWERED = auto()
     """The owner has given the key's next time, or said that it has none."""
     UNANSWERED = auto()
@@ -84,6 +86,11 @@ def _keep_time(facts: Facts) -> Wake | None:
 def _after_a_run(wake: Wake) -> Wake:
     """The shard may have been used, so its last use is unknown."""
     return Wake(wake.at_ms, repeats=wake.repeats)
+
+
+def _make_due(facts: Facts) -> Wake:
+    """The next owner may be a release without wakes, which would end the key for good."""
+    return facts.own.replace(at_ms=facts.now_ms) if facts.own.at_ms is None else facts.own
 
 
 def _take_given(facts: Facts) -> Wake | None:
@@ -152,6 +159,7 @@ _ANY: Final = set(WakeState)
 TRANSITIONS: Final[dict[WakeEvent, Transition]] = {
     WakeEvent.END_REPORTED:  Transition({_NONE, _AWAKE},   _await_confirmation, {_ENDING}),
     WakeEvent.END_UNDONE:    Transition({_ENDING},         _keep_time,          {_AWAKE, _NONE}),
+    WakeEvent.OWNER_LEFT:    Transition({_NONE, _ENDING},  _make_due,           {_AWAKE, _ENDING}),
     WakeEvent.ANSWERED:      Transition({_ENDING},         _take_given,         {_AWAKE, _NONE}),
     WakeEvent.UNANSWERED:    Transition({_ENDING, _AWAKE}, _repeat_if_due,      {_AWAKE, _NONE}),
     WakeEvent.STATE_MISSING: Transition({_ENDING},         _repeat_or_begin,    {_AWAKE, _NONE}),

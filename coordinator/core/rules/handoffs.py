@@ -252,7 +252,7 @@ def acknowledge(txn: Transaction, command: Acknowledge) -> Outcome:
         # A waiting successor cannot acknowledge for its predecessor.
         return Applied()
     clean_stops.confirm(txn, command.executor, command.clean_stops)
-    wakes.confirm_ends(txn, command.executor, command.ends)
+    wakes.acknowledge(txn, command)
     count = 0
     for claim in command.released:
         shard = _in_handoff(txn, claim)

@@ -2,21 +2,21 @@
 
 from collections.abc import Iterable
 
-from coordinator.core.commands import ConfirmedEnd, EndShards, Reason, Refused
-from coordinator.core.model.types import NamespaceKind
+from coordinator.core.commands import Acknowledge, ConfirmedEnd, EndShards, Reason, Refused
+from coordinator.core.model.shard import Fate, Shard
+from coordinator.core.model.types import Claim, NamespaceKind
 from coordinator.core.model.wake_transitions import NO_WAKE, WakeEvent, WakeState, after, state_of
 from coordinator.core.model.wakes import ASLEEP_MAX, Wake
 from coordinator.core.state.transaction import Transaction
 
 
-def _after(txn: Transaction, key: str, event: WakeEvent, given: Wake = NO_WAKE) -> Wake | None:
-    has_shard = txn.shard(key) is not None
-    return after(event, txn.wake(key), has_shard=has_shard, given=given, now_ms=txn.at_ms)
-
-
-def _follow(txn: Transaction, key: str, event: WakeEvent, given: Wake = NO_WAKE) -> None:
-    if (wake := _after(txn, key, event, given)) is not txn.wake(key):
-        txn.wakes[key] = wake
+def _follow(
+    txn: Transaction, key: str, event: WakeEvent, given: Wake = NO_WAKE, *, lead_ms: int = 0
+) -> None:
+    old, has_shard = txn.wake(key), txn.shard(key) is not None
+    new = after(event, old, has_shard=has_shard, given=given, now_ms=txn.at_ms - lead_ms)
+    if new is not old:
+        txn.wakes[key] = new
 
 
 def _is_ending(txn: Transaction, key: str) -> bool:
@@ -31,27 +31,37 @@ def begin_end(txn: Transaction, key: str, command: EndShards) -> None:
     _follow(txn, key, event)
 
 
-def confirm_ends(txn: Transaction, executor: str, ends: Iterable[ConfirmedEnd]) -> None:
-    """Make a live incarnation's ends final, as far as there is room for their wakes."""
+def acknowledge(txn: Transaction, command: Acknowledge) -> None:
+    """Follow a live incarnation's stops, before its shards are released."""
     room = ASLEEP_MAX - txn.base.wakes.asleep_count
-    for end in ends:
-        shard = txn.shard(end.key)
-        is_owner = shard is not None and (shard.executor, shard.epoch) == (executor, end.epoch)
-        if not (is_owner and _is_ending(txn, end.key)):
+    for end in command.ends:
+        if not (_owned(txn, command.executor, end) and _is_ending(txn, end.key)):
             continue
-        wake = _confirmed(txn, end)
-        if wake is None or room > 0:
+        wake = _confirmed(txn, end, command.at_ms - command.clock_lead_ms)
+        if wake is None or room > 0:  # otherwise the shard runs again
             txn.wakes[end.key] = wake
             room -= wake is not None
+    for claim in (*command.released, *command.clean_stops) if command.has_wakes else ():
+        shard = _owned(txn, command.executor, claim)
+        if shard is None or shard.key not in txn.base.temporary:
+            continue
+        if shard.fate is not Fate.RETIRED or _is_ending(txn, shard.key):
+            _follow(txn, shard.key, WakeEvent.OWNER_LEFT, lead_ms=command.clock_lead_ms)
 
 
-def _confirmed(txn: Transaction, end: ConfirmedEnd) -> Wake | None:
+def _owned(txn: Transaction, executor: str, claim: Claim | ConfirmedEnd) -> Shard | None:
+    shard = txn.shard(claim.key)
+    return shard if shard and (shard.executor, shard.epoch) == (executor, claim.epoch) else None
+
+
+def _confirmed(txn: Transaction, end: ConfirmedEnd, now_ms: int) -> Wake | None:
+    own = txn.wake(end.key) or NO_WAKE
     if end.keeps_wake and txn.keeps_wakes:
         event = WakeEvent.STATE_MISSING if end.misses_state else WakeEvent.UNANSWERED
-        return _after(txn, end.key, event)
+        return after(event, own, has_shard=True, now_ms=now_ms)
     # In older entries, the time that `USED_UP` has left stands in for a missing answer.
-    at_ms = (txn.wake(end.key) or NO_WAKE).at_ms if end.keeps_wake else end.wake_ms
-    return _after(txn, end.key, WakeEvent.ANSWERED, Wake(at_ms, end.used_ms))
+    answer = Wake(own.at_ms if end.keeps_wake else end.wake_ms, end.used_ms)
+    return after(WakeEvent.ANSWERED, own, has_shard=True, given=answer)
 
 
 def cancel(txn: Transaction, key: str) -> None:

@@ -8,7 +8,7 @@ import time
 
 import pytest
 
-from shard_coordinator import NotFound, Stored
+from shard_coordinator import NotFound, ShardRecord, Stored
 from shard_coordinator.asgi import Jobs, Reject, rejection
 from tests.asgi.workers import WebWorkers
 from tests.client.cluster import NAMESPACE
@@ -106,4 +106,30 @@ async def test_a_rejected_key_sleeps_unless_it_does_not_exist(
     await workers.start("a", state=state, jobs=jobs)
     async with workers.open_response("/k/x", via="a") as response:
         assert response.status == status
+    await until_asleep(workers, "x", is_asleep=is_asleep)
+
+
+@pytest.mark.parametrize("way", ["generator", "store", "store with a job", "no wakes"])
+@pytest.mark.parametrize(("status", "is_asleep"), [(404, True), (410, False)])
+async def test_a_404_at_the_wake_keeps_it_and_a_410_cancels_it(
+    workers: WebWorkers, monkeypatch, way, status, is_asleep
+):
+    monkeypatch.setattr(rejection, "_LINGER_S", 0.2)
+    jobs, loads = Jobs(), []
+    if way == "store with a job":
+        jobs.job(every=DAY_S, wakes=True, name="bill")(lambda _shard, state: state)
+    elif way != "no wakes":
+        jobs.wake_in(lambda _shard, state: state["in_s"])
+
+    async def reject(*_):
+        loads.append(status)
+        raise Reject(status)
+
+    async def open_key(shard):
+        yield await reject(shard)
+
+    state = Stored(reject, reject, idle_s=0.2) if way.startswith("store") else open_key
+    await workers.start("a", state=state, jobs=jobs)
+    await workers.operator.import_shards(NAMESPACE, [ShardRecord("x", asleep_until_ms=1)])
+    await until(lambda: loads)
     await until_asleep(workers, "x", is_asleep=is_asleep)

@@ -68,11 +68,15 @@ async def test_an_idle_customer_is_billed_once():
 
 async def test_the_recipe_brings_back_the_wakes_after_a_total_loss():
     async with service("recover") as (cluster, router, names):
+        await add(cluster, router, names, "abuser", 1)
         await add(cluster, router, names, "ada", 1)
         await add(cluster, router, names, "done", 0)
         await cluster.until(lambda: not cluster.owners(), within_s=100)
         await cluster.forget()
         await cluster.advance(15)
+        await cluster.declare("abuser")
+        await cluster.operator().drain_shard("reminders", "abuser", reason="abuse")
+        await cluster.advance(3)
         await names["wake_pending"](router)
         assert set(cluster.owners()) == {"ada"}
         await cluster.run_jobs(2 * DAY_S)

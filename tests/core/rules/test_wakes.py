@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 
 from coordinator.core import commands
+from coordinator.core.model.formats import KEPT_WAKES_FORMAT
 from coordinator.core.model.jobs import JOBS_MAX, JobRecord
 from coordinator.core.model.policy import Policy
 from coordinator.core.model.shard import ShardState
@@ -42,6 +43,7 @@ def start(state, *keys, **fields):
 
 def running(*keys):
     state = state_with(executors=2, shards=1, policy=POLICY, kind=NamespaceKind.OPEN)
+    state.format = KEPT_WAKES_FORMAT
     return start(state, *keys or "k")
 
 
@@ -53,12 +55,12 @@ def report(state, key="k", **fields):
     )
 
 
-def release(state, key="k", *, is_clean=False, **end):
+def release(state, key="k", *, is_clean=False, fields=None, **end):
     """With `end`, the release confirms the end."""
     claims = [(key, epoch_of(state, key))]
     ends = (commands.ConfirmedEnd(**{"key": key, "epoch": claims[0][1], **end}),) if end else ()
     ack = cmd.acknowledge("e1", released=claims, clean_stops=claims if is_clean else ())
-    apply_ok(state, replace(ack, ends=ends))
+    apply_ok(state, replace(ack, ends=ends, **fields or {}))
 
 
 def asleep(*keys, is_clean=True):
@@ -125,13 +127,81 @@ def test_a_wake_follows_no_clean_stop_in_any_doubt(doubt):
     assert not namespace_of(state).clean_stops.precedes("k", epoch_of(state, "k"))
 
 
-@pytest.mark.parametrize("confirms", [False, True])
-@pytest.mark.parametrize(("at_ms", "left"), [(AT_MS, {"k": LATER_MS}), (LATER_MS, {})])
-def test_an_owner_without_wakes_keeps_one_that_is_not_due(confirms, at_ms, left):
-    state = start(asleep(), "k")
+def end_unanswered(state, at_ms, *, confirms=True, **end):
     apply_ok(state, report(state, needs_confirmation=confirms, at_ms=at_ms))
-    release(state, **({"keeps_wake": True} if confirms else {}))
-    assert ("k" in namespace_of(state).shards, times(state)) == (False, left)
+    release(state, fields={"at_ms": at_ms}, **({"keeps_wake": True, **end} if confirms else {}))
+    assert "k" not in namespace_of(state).shards
+
+
+@pytest.mark.parametrize("confirms", [False, True])
+@pytest.mark.parametrize("older_by", [0, 1])
+def test_an_owner_without_wakes_keeps_one_that_is_not_due(confirms, older_by):
+    state = start(asleep(), "k")
+    state.format -= older_by
+    end_unanswered(state, AT_MS, confirms=confirms)
+    assert times(state) == {"k": LATER_MS}
+
+
+@pytest.mark.parametrize("confirms", [False, True])
+def test_in_an_older_entry_it_uses_up_one_that_is_due(confirms):
+    state = start(asleep(), "k")
+    state.format -= 1
+    end_unanswered(state, LATER_MS, confirms=confirms)
+    assert times(state) == {}
+
+
+@pytest.mark.parametrize("confirms", [False, True])
+def test_a_due_wake_without_an_answer_is_repeated_for_11_days(confirms):
+    state, times_ms = asleep(), []
+    while at_ms := times(state).get("k"):
+        times_ms.append(at_ms)
+        state = start(decode_snapshot(encode_snapshot(state.image())), "k")
+        end_unanswered(state, at_ms, confirms=confirms)
+    assert [at_ms - LATER_MS for at_ms in times_ms] == [60_000 * (2**n - 1) for n in range(15)]
+
+
+def test_an_answer_ends_the_repeats():
+    state = start(asleep(), "k")
+    end_unanswered(state, LATER_MS)
+    apply_ok(start(state, "k"), report(state))
+    release(state, wake_ms=9 * LATER_MS)
+    assert namespace_of(state).wakes.by_key["k"] == Wake(9 * LATER_MS, jobs=JOBS)
+
+
+@pytest.mark.parametrize(("misses_state", "left"), [(False, {}), (True, {"k": AT_MS + 60_000})])
+def test_a_key_without_a_wake_gets_one_only_if_its_state_is_missing(misses_state, left):
+    end_unanswered(state := running(), AT_MS, misses_state=misses_state)
+    assert times(state) == left
+
+
+def test_a_repeat_follows_the_earlier_clock():
+    state = start(asleep(), "k")
+    apply_ok(state, report(state))
+    release(state, fields={"at_ms": 5 * LATER_MS, "clock_lead_ms": 4 * LATER_MS}, keeps_wake=True)
+    assert times(state) == {"k": LATER_MS + 60_000}
+
+
+@pytest.mark.parametrize("how", ["moved", "unconfirmed", "finished", "declared", "stale"])
+def test_an_owner_with_wakes_leaves_a_due_one_unless_the_key_is_done_or_stays(how):
+    state = running()
+    if how == "declared":
+        apply_ok(state, commands.DeclareShards(namespace=NS, keys=("k",)))
+    elif how in ("unconfirmed", "finished"):
+        apply_ok(state, report(state, needs_confirmation=how == "unconfirmed"))
+    stops = [("k", epoch_of(state, "k") + (how == "stale"))]
+    ack = cmd.acknowledge("e1", released=stops, clean_stops=stops)
+    apply_ok(state, replace(ack, has_wakes=True))
+    assert times(state) == ({"k": ack.at_ms} if how in ("moved", "unconfirmed") else {})
+
+
+@pytest.mark.parametrize(("older_by", "left"), [(0, {"k": LATER_MS}), (1, {})])
+def test_a_wake_that_is_restored_during_an_end_outlasts_an_owner_without_wakes(older_by, left):
+    state = running()
+    state.format -= older_by
+    apply_ok(state, report(state))
+    restore(state, (("k", Wake(LATER_MS)),))
+    release(state, keeps_wake=True)
+    assert times(state) == left
 
 
 @pytest.mark.parametrize("was_reported_idle", [False, True])
@@ -236,3 +306,10 @@ def test_an_end_that_needs_a_confirmation_waits_for_format_10():
     FORMATS.encode(report(state, needs_confirmation=False), readable=9)
     with pytest.raises(NotReadableYetError):
         FORMATS.encode(report(state), readable=9)
+
+
+def test_an_own_timeout_is_called_idle_from_format_11_on():
+    command = report(running(), is_idle=False, is_own_timeout=True)
+    assert command.cause == "idle"
+    with pytest.raises(NotReadableYetError):
+        FORMATS.encode(command, readable=10)

@@ -215,6 +215,7 @@ class ExecutorProgram(Program):
             **self.options,
         )
         self.context.counters.executors[process] = executor
+        executor._components.runner.ends.wakes.wall_clock = lambda: self.machine.wall_ms() / 1000
         if (lock := executor._components.lock) is not None:
             process.on_exit.append(lock.close)  # as the kernel does
         async with executor:

@@ -379,6 +379,7 @@ class AckSender:
             if len(finished) == len(batch):
                 return
         ends = [self._end(ack) for ack in batch if isinstance(ack, ConfirmedEnd)]
+        has_wakes = bool(self._wakes.sources) and self._wakes.are_kept
         acks = Acks(
             incarnation=self._incarnation(),
             released=refs(Outcome.RELEASED),
@@ -387,7 +388,8 @@ class AckSender:
             failed_stops=failed_stops,
             clean_stops=refs(Outcome.STOPPED_CLEANLY),
             ends=ends,
-            now_ms=self._wakes.clock_for_leader_ms() if ends else 0,
+            has_wakes=has_wakes,
+            now_ms=self._wakes.clock_for_leader_ms() if ends or has_wakes else 0,
         )
         await self._request(acks)
 

@@ -122,7 +122,7 @@ class Wakes:
 
         Those wakes would otherwise be late once its clock is corrected, or another node leads.
         """
-        return max(0, int(1000 * self.wall_clock())) if self.sources and self.are_kept else 0
+        return max(0, int(1000 * self.wall_clock())) if self.are_kept else 0
 
     def at_finish(self, shard: Shard) -> FinishWake:
         """Return what the end of a finished shard does with its wake; see `finishes.py`."""

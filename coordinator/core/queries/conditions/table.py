@@ -117,7 +117,7 @@ CONDITIONS: Final = (
             "wakes_lack_executors": "Start, undrain or uncordon an executor.",
             "wakes_lack_room": "Raise max_shards, or shorten the idle timeout.",
             "wakes_queued": "See `{ctl} shard wakes`, and `{ctl} shard list --health starting`."
-            " Add executors, or make their starts faster.",
+            " Add executors or places, or make their starts faster.",
         },
     ),
     Condition(

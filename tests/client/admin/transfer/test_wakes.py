@@ -57,3 +57,10 @@ async def test_a_wake_is_late_only_outside_a_standby(tmp_path):
         assert contents(standby) == contents(primary)
         namespaces = [one._node.state.namespaces["test"] for one in (primary, standby)]
         assert [wake_late_s(one, SOON_MS + 90_000) for one in namespaces] == [90, 0]
+
+
+async def test_an_import_counts_the_wakes_that_it_does_not_postpone():
+    async with LocalCluster() as cluster:
+        await add(cluster, postponed=SOON_MS, same=SOON_MS, earlier=LATER_MS)
+        report = await add(cluster, postponed=LATER_MS, same=SOON_MS, earlier=SOON_MS, new=LATER_MS)
+        assert (report.earlier_wakes, contents(cluster)[1]["postponed"]) == (1, SOON_MS)

@@ -13,6 +13,7 @@ import pytest
 
 from coordinator.api.handlers import heartbeat_response
 from shard_coordinator import Executor, Misdirected, NotFound, blocking
+from shard_coordinator.ownership.shard import end_as_idle, finish_as_missing
 from shard_coordinator.testing import LocalCluster, private_node
 from tests.client.executor.session.outbox_service import IDLE_S, outbox_service
 
@@ -116,6 +117,59 @@ async def release_without_wakes_in_between(service):
     await service.deploy()
 
 
+async def rollback_over_the_time(service):
+    await service.post("k", in_s=4 * DUE_S)
+    await fall_asleep(service)
+    await service.deploy(wakes=False)
+    await service.cluster.advance(DUE_S + 2 * IDLE_S)
+    await service.deploy()
+
+
+async def rollback_before_the_first_sleep(service):
+    await service.post("k", in_s=DUE_S)
+    await service.deploy(wakes=False)
+    await service.until_all_have_ended()
+    await service.deploy()
+
+
+async def rollback_that_ends_its_shards_itself(service):
+    """A store does so for a shard that has no key in memory."""
+    await service.post("k", in_s=4 * DUE_S)
+    await fall_asleep(service)
+    await service.deploy(wakes=False)
+    await service.cluster.until(lambda: service.late_s, within_s=2 * DUE_S)
+    end_as_idle(service.shard("k"))
+    await service.until_all_have_ended()
+    await service.deploy()
+
+
+async def missing_state_after_a_crash(service):
+    await crash_while_running(service)
+    await service.cluster.until(lambda: service.shard("k"))
+    finish_as_missing(service.shard("k"))
+
+
+async def missing_state_at_the_time(service):
+    await service.post("k", in_s=4 * DUE_S)
+    await fall_asleep(service)
+    await service.cluster.until(lambda: service.late_s, within_s=2 * DUE_S)
+    finish_as_missing(service.shard("k"))
+
+
+async def leader_with_a_fast_clock(service):
+    """Its clock steps between the last heartbeat and the end."""
+
+    async def step(*_):
+        service.clean_up = None
+        service.cluster._clock.skipped_ms += 86_400_000
+
+    service.clean_up = step
+    await service.post("k", in_s=DUE_S)
+    await service.cluster.advance(3 * IDLE_S)
+    assert len(service.starts) == 2  # it then stays, and does not wake again and again
+    service.cluster._clock.skipped_ms -= 86_400_000
+
+
 async def park(service):
     await fall_asleep(service)
     await service.cluster.operator().drain_shard("test", "k", reason="test")
@@ -153,12 +207,76 @@ async def failed_last_save(service):
         *(crash_while_running, crash_during_the_stop, crash_after_the_wake, elections),
         *(outage_at_the_time, no_executor_at_the_time, lost_report, lost_response_and_new_work),
         *(failing_start_at_the_time, eviction, full_namespace, release_without_wakes_in_between),
-        *(park, clean_up_adds_work, failed_last_save),
+        *(rollback_over_the_time, rollback_before_the_first_sleep, leader_with_a_fast_clock),
+        *(rollback_that_ends_its_shards_itself, missing_state_after_a_crash),
+        *(missing_state_at_the_time, park, clean_up_adds_work, failed_last_save),
     ],
 )
 async def test_no_fault_loses_a_wake(scene):
     async with outbox_service(wakes=True) as service:
         await scene(service)
+        await service.expect_all_sent()
+
+
+async def test_the_leader_logs_a_wake_without_an_answer(caplog):
+    async with outbox_service(wakes=True) as service:
+        await rollback_over_the_time(service)
+    assert caplog.text.count("wake_unanswered namespace=test executor=ax shard=k") == 1
+
+
+async def test_a_sleep_is_reported_as_idle():
+    async with outbox_service(wakes=True) as service:
+        await fall_asleep(service)
+        page = await service.cluster.operator().events("test", kinds=["shards_ended"])
+    assert [event.cause for event in page.events] == ["idle"]
+
+
+@pytest.mark.parametrize(
+    ("namespace", "options", "hint"),
+    [
+        ({}, {}, "set `idle_timeout_s`"),
+        ({"shard_count": 2}, {"idle_timeout_s": 5}, "the namespace is fixed"),
+        ({}, {"idle_timeout_s": 5}, ""),
+        ({"policy": {"idle_shard_ttl_s": 60}}, {}, ""),
+    ],
+)
+async def test_wakes_that_cannot_work_are_logged_once(namespace, options, hint, caplog):
+    async with LocalCluster(**namespace) as cluster:
+        worker = cluster.executor("a", **options)
+        worker.job(cron="@hourly", wakes=True, name="bill")(waits)
+        async with worker:
+            await cluster.advance(15)
+    assert caplog.text.count("wakes_have_no_effect") == bool(hint)
+    assert hint in caplog.text
+
+
+async def test_a_key_sleeps_until_a_unix_time():
+    async with outbox_service(wakes=True) as service:
+        offset_s = service.cluster.time() - service.cluster.now()
+        service.next_message = lambda _shard, state: min(state)[0] + offset_s if state else None
+        await fall_asleep(service)
+        await service.expect_all_sent()
+        assert max(service.late_s.values()) < 1
+
+
+@pytest.mark.parametrize("when", ["without an owner", "during its end"])
+async def test_a_restored_key_that_has_run_outlasts_failing_starts(when, tmp_path):
+    async with outbox_service(wakes=True) as service:
+        service.cluster._node.consensus.format_for_all = 10  # so that it has no wake
+        service.clean_up = lambda *_: asyncio.sleep(2)
+        await service.post("k", in_s=2 * DUE_S)
+        if when == "during its end":
+            await service.cluster.until(lambda: service.namespace.in_flight)
+            await service.cluster.operator().save_backup(tmp_path / "backup", force=True)
+        await service.workers.pop("a")[0].leave()
+        if when == "without an owner":
+            await service.cluster.operator().save_backup(tmp_path / "backup", force=True)
+        await service.cluster.forget()
+        await service.cluster.operator().restore_backup(tmp_path / "backup")
+        service.is_database_down = True
+        await service.add("b")
+        await service.cluster.advance(DUE_S)
+        service.is_database_down = False
         await service.expect_all_sent()
 
 
