@@ -15,7 +15,7 @@ from shard_coordinator.testing import LocalCluster
 
 pytestmark = pytest.mark.heavy
 
-CALLBACKS = ["on_start", "generator", "load", "keys"]
+CALLBACKS = ["on_start", "generator", "load", "keys", "wake_in"]
 HANDLERS = ["receive", "there", "method"]
 ADD = Method[int, None]("add")
 

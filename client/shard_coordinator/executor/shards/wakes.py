@@ -16,6 +16,7 @@ from typing import Final, Literal
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator._support.user_code.exits import pass_exit_on
 from shard_coordinator.executor.shards.wake_times import SLEEP_MAX_S, seconds_until
 from shard_coordinator.ownership.finishes import Finish
 from shard_coordinator.ownership.shard import Shard
@@ -166,7 +167,8 @@ class Wakes:
             return math.inf if given.in_s is None else given.in_s
         except StateMissing:
             return None
-        except Exception, SystemExit, asyncio.CancelledError:  # noqa: BLE001 - user code
+        except (Exception, SystemExit, asyncio.CancelledError) as error:  # noqa: BLE001 - user code
+            pass_exit_on(error)
             if self._error_log.allows(self._clock()):
                 _log.exception("wake_in_failed shard=%r hint=%s", shard.key, "the shard stays")
             return 0.0

@@ -350,7 +350,7 @@ async def test_finish_and_a_deletion_cancel_the_wake(action):
 
 
 @pytest.mark.parametrize(
-    "answer", [0.9, -5, "soon", True, math.nan, KeyError(), SystemExit(1), asyncio.CancelledError()]
+    "answer", [0.9, -5, "soon", True, math.nan, KeyError(), asyncio.CancelledError()]
 )
 async def test_a_shard_stays_if_its_time_is_near_or_unknown(answer, caplog):
     def next_message(*_):
