@@ -24,7 +24,7 @@ class Reminders:
     def soon_keys(self):
         return {key for key in self.keys if key.startswith("soon")}
 
-    def executor(self, urls):
+    def executor(self, urls, *, has_wakes=True):
         self._executors += 1
         name = f"e{self._executors}"
         executor = Executor(urls, namespace=NAMESPACE, name=name, idle_timeout_s=1)
@@ -34,7 +34,8 @@ class Reminders:
             self.starts.append(shard.key)
             yield
 
-        executor.wake_in(lambda shard: 3 if shard.key in self.soon_keys else 3600)
+        if has_wakes:
+            executor.wake_in(lambda shard: 3 if shard.key in self.soon_keys else 3600)
         return executor
 
     async def add(self, urls, count=10):
