@@ -41,6 +41,7 @@ if _typing.TYPE_CHECKING:
         Refused,
         ShardCoordinatorError,
         ShardParked,
+        StreamInterrupted,
         TimedOut,
         Unassigned,
         Unauthenticated,
@@ -59,6 +60,7 @@ if _typing.TYPE_CHECKING:
     from shard_coordinator.routing.interceptors import Call
     from shard_coordinator.routing.methods import Method
     from shard_coordinator.routing.router import Router
+    from shard_coordinator.routing.streams import Stream
     from shard_coordinator.routing.table import Owner
     from shard_coordinator.stored import SqlStore, Stored
     from shard_coordinator.switchboard import Switchboard
@@ -103,6 +105,8 @@ __all__ = [
     "ShardRecord",
     "SqlStore",
     "Stored",
+    "Stream",
+    "StreamInterrupted",
     "Switchboard",
     "TimedOut",
     "TlsFiles",
@@ -129,6 +133,7 @@ _MODULES = {
     "Operator": "admin.operator",
     "Owner": "routing.table",
     "Router": "routing.router",
+    "Stream": "routing.streams",
     "Shard": "ownership.shard",
     "ShardRecord": "admin.transfer.records",
     "SqlStore": "stored",

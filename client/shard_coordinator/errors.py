@@ -17,6 +17,7 @@
     │   ├── Unreachable
     │   ├── TimedOut
     │   ├── OutcomeUnknown      the request may have taken effect
+    │   │   └── StreamInterrupted
     │   ├── Overloaded
     │   └── BadAnswer
     ├── BadFile
@@ -155,6 +156,10 @@ class OutcomeUnknown(Unavailable):
 
     Retry only if a repeat is harmless, as with the same idempotency key.
     """
+
+
+class StreamInterrupted(OutcomeUnknown):
+    """A stream has ended early: its shard has stopped, or its owner or a save has failed."""
 
 
 class Overloaded(Unavailable):

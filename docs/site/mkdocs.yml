@@ -85,6 +85,8 @@ nav:
       - docs/workers/tasks.md
       - docs/workers/commands.md
       - docs/workers/serving.md
+      - docs/workers/streams.md
+      - docs/workers/tracing.md
       - docs/workers/transport.md
       - docs/workers/state.md
       - docs/workers/wakes.md

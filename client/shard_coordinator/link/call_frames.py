@@ -4,6 +4,9 @@ A router sends lists of `Ask`, `Drop` and `Tickets`. The owner sends lists of `A
 `Ask` that was not dropped, in any order. Values are encoded separately, so that one that does not
 fit its type fails only its own call.
 
+A stream is an `Ask` whose last answer follows `OPENED` and its items, which the router paces with
+`More`. Its method's name ends in `STREAM_SUFFIX`, so 0.21.0 refuses it as unknown.
+
 Versions talk to each other during a deploy. A later one may add fields at the end of a frame, and
 outcomes that mean "unknown" to this one. Any other change needs a new protocol. The two ends agree
 on the newest one that both have, and `wire.protocol == OLD_PROTOCOL` tells either of them that the
@@ -21,6 +24,7 @@ from shard_coordinator.values.codec import VALUE_BYTES_MAX
 
 OLD_PROTOCOL: Final = "shard-calls/1"
 CALLS_PROTOCOLS: Final = ("shard-calls/2", OLD_PROTOCOL)  # for ALPN, the preferred one first
+STREAM_SUFFIX: Final = "\n"  # no method has it, because it is not printable
 FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
 FRAME_BYTES: Final = 128  # counted for each frame beside its value
 BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX + (4 << 20)
@@ -62,6 +66,13 @@ class Tickets(Struct, array_like=True, tag=2, gc=False):
         return "Tickets(<hidden>)"
 
 
+class More(Struct, array_like=True, tag=4, gc=False):
+    """A stream's reader has taken items, and has come back for the next."""
+
+    number: int
+    size: Annotated[int, Meta(ge=0)]  # of their values, with `FRAME_BYTES` for each
+
+
 class Outcome(enum.IntEnum):
     """How a call has ended at its owner. Unless stated, the answer's value is a text."""
 
@@ -79,6 +90,10 @@ class Outcome(enum.IntEnum):
     BAD_REQUEST = 9
     NO_STATE = 10
     GOODBYE = 11  # for all calls without an answer; the owner reads no further ones
+    # Only for streams.
+    OPENED = 20  # with the size of the items that may be unread; more answers follow
+    ITEM = 21  # with its value; more answers follow
+    INTERRUPTED = 22  # it may go on at the key's next owner
 
 
 class Answer(Struct, array_like=True, gc=False):
@@ -89,7 +104,7 @@ class Answer(Struct, array_like=True, gc=False):
     value: bytes
 
 
-type CallerFrame = Ask | Drop | Tickets
+type CallerFrame = Ask | Drop | More | Tickets
 
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_from_caller: Final = msgspec.msgpack.Decoder(list[CallerFrame]).decode

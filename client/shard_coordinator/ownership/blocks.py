@@ -38,7 +38,7 @@ class Block(Use):
         self._is_cancelled = False
         self._around = around
         self.inner_blocks_ended = 0
-        self.is_held = False  # across a `yield`, or by a clean-up, a paused loop or a store
+        self.is_held = False  # across a `yield`, or by a stream, a clean-up, a loop or a store
         self.scope = activity.scope and activity.own_scope()
         self._task = current_task()
         self.is_in_thread: Final = self._task is None
@@ -147,6 +147,22 @@ class Block(Use):
 
 def _blocks_of(work: tuple[Work, ...]) -> list[Block]:
     return [use for one in work if isinstance(use := one.use, Block)]
+
+
+def is_in_stream(activity: Activity, around: tuple[Work, ...]) -> bool:
+    """Whether this is only one of the shard's streams, and that stream's uses of stored state."""
+    if not around or around[0].activity is not activity:
+        return False
+    if (first := around[0].use) is None or not first.is_stream:
+        return False
+    return all(work.use is None or work.use.what == STATE_USE for work in around[1:])
+
+
+def hold_block_if_in_stream(activity: Activity) -> None:
+    """Let no move wait for the block that has just begun, if a stream may keep it open."""
+    around = open_work()
+    if len(around) > 1 and is_in_stream(activity, around) and isinstance(around[-1].use, Block):
+        around[-1].use.is_held = True
 
 
 def is_in_block() -> bool:

@@ -4,6 +4,7 @@ A list of keys, a web worker and the stores each register a `Participant`. The e
 them whenever it needs an answer, and imports none of the web's or the stores' code.
 """
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
 from types import TracebackType
@@ -11,6 +12,17 @@ from typing import Any, Final, NamedTuple, Protocol, cast
 
 from shard_coordinator.wire.protocol import Heartbeat, HeartbeatAnswer
 from shard_coordinator.wire.traffic import Traffic
+
+
+class ItemSaves(Protocol):
+    """The stored keys of one stream."""
+
+    def for_item(self) -> list[asyncio.Future[Exception | None]]:
+        """Return the saves for which an item that was just yielded waits."""
+
+    @property
+    def is_saving(self) -> bool:
+        """Whether the generator is in a transaction, or awaits a save."""
 
 
 class StoreRequest(Protocol):
@@ -27,6 +39,9 @@ class StoreRequest(Protocol):
 
     async def wait(self, *, is_success: bool, read_timeout_s: float) -> None:
         """Return once the call may be answered."""
+
+    def begin_stream(self) -> ItemSaves:
+        """Let no snapshot wait for the end of this call."""
 
 
 class OpenedStore(NamedTuple):

@@ -15,7 +15,7 @@ from shard_coordinator._support.in_use import in_use_manager
 from shard_coordinator._support.thread_gate import thread_gate
 from shard_coordinator.errors import LeaseLost
 from shard_coordinator.ownership.activity import STATE_USE, Activity, ShardTaskScope
-from shard_coordinator.ownership.blocks import Block
+from shard_coordinator.ownership.blocks import Block, is_in_stream
 from shard_coordinator.ownership.finishes import Finish
 from shard_coordinator.ownership.lease import Lease
 from shard_coordinator.ownership.participants import Participants
@@ -304,6 +304,8 @@ class Shard:
         with request or Work(activity, block, around):
             # A pause does not apply, because a request that was admitted may begin a block.
             is_open = not activity.is_stopping if scope is None else self._task_admits(scope, block)
+            if is_in_move and what != STATE_USE and is_in_stream(activity, around):
+                is_open = not activity.is_closed  # like a new request, as more may follow for ever
             if (is_open and self._is_owned()) or is_last_change or self._admits_late(block, around):
                 if (notify := on_job.get()) is not None:
                     notify(self, block)

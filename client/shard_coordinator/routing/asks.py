@@ -22,7 +22,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.alarm import Alarm
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator.link.call_frames import Answer, Ask, Outcome
+from shard_coordinator.link.call_frames import STREAM_SUFFIX, Answer, Ask, Outcome
 from shard_coordinator.link.health import TICK_S
 from shard_coordinator.link.repair import LinkRepair, Table
 from shard_coordinator.ownership.chains import Caller
@@ -33,6 +33,7 @@ from shard_coordinator.routing.call_links import CallLink, CallLinks
 from shard_coordinator.routing.interceptors import CallerInterceptors, CallerScope
 from shard_coordinator.routing.lanes import Lane, has_room, send_more
 from shard_coordinator.routing.methods import Method, codecs_of, read_answer
+from shard_coordinator.routing.stream_channels import StreamChannel
 from shard_coordinator.routing.table import Owner
 from shard_coordinator.values.codec import ValueCodec
 from shard_coordinator.wire.protocol import RoutedExecutor
@@ -92,6 +93,7 @@ class _Call:
     attempts: Attempts | None = None
     rejection: errors.Misdirected | None = None  # the last one, from `owner`
     search: asyncio.Task[None] | None = None
+    stream: StreamChannel | None = None  # that it opens
     scope: CallerScope | None = None  # until its interceptors have ended
     outcome: Answer | _Returned | Exception | None = None
 
@@ -110,7 +112,7 @@ class _Call:
             lane.open_count += 1
             lane.open_bytes += len(self.frame.value)
 
-    def answer(self, answer: Answer | Exception) -> None:
+    def answer(self, answer: Answer | _Returned | Exception) -> None:
         """Set the outcome of a call that is in no link any more."""
         group, self.link, self.outcome = self.group, None, answer
         group.open_count -= 1
@@ -124,6 +126,13 @@ class _Call:
         waiter = group.waiter
         if group.open_count <= group.wakes_at and waiter is not None and not waiter.done():
             waiter.set_result(None)
+
+    def go_on(self, answer: Answer) -> None:
+        """Leave the call's place in its link, and its interceptors, to its open stream."""
+        if self.stream is not None and self.link is not None:
+            scope, self.scope = self.scope, None
+            self.stream.attach(self.link, self.frame, scope, answer)
+            self.answer(_Returned(None))
 
     def _end_scope(self, scope: CallerScope) -> None:
         """The interceptors end with their own call, and not with the last one of a batch."""
@@ -224,7 +233,7 @@ class Asker:
         self._groups: Final[dict[_Group, None]] = {}
         self._alarm: Final = Alarm(self._expire)
         self._alarm_at = math.inf
-        self._is_closed = False
+        self.is_closed = False
         self._ticks: Final = asyncio.create_task(self._tick())
 
     async def ask(self, key: Key, method: Method[Any, Any], request: Any, timeout_s: float) -> Any:
@@ -238,6 +247,24 @@ class Asker:
         finally:
             self._end_group(group)
         return call.result()
+
+    async def open_stream(
+        self,
+        stream: StreamChannel,
+        key: Key,
+        method: Method[Any, Any],
+        request: Any,
+        timeout_s: float,
+    ) -> None:
+        """Return once an owner has begun the stream. Raises the errors of `ask`."""
+        group = self._begin_group(method, timeout_s)
+        try:
+            call = self._begin(group, key, request, timeout_s, may_flush=False)
+            call.stream, call.frame.method = stream, method.name + STREAM_SUFFIX
+            await self._wait(group, 0)
+        finally:
+            self._end_group(group)
+        call.result()
 
     async def ask_many[K: Key, Q, R](
         self, requests: Mapping[K, Q], method: Method[Q, R], timeout_s: float
@@ -339,7 +366,7 @@ class Asker:
         group.calls.append(call)
         group.open_count += 1
         group.open_bytes += len(value)
-        if self._is_closed:
+        if self.is_closed:
             call.give_up("the router is closed")
         elif left_s <= 0.0:
             call.give_up(f"the other keys have taken {group.timeout_s:g} s")
@@ -434,7 +461,7 @@ class Asker:
 
     async def close(self) -> None:
         """End all calls and links."""
-        self._is_closed = True
+        self.is_closed = True
         self._alarm.set(math.inf)
         for group in self._groups:
             for call in group.calls:

@@ -15,7 +15,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.addresses import WorkerAddress
 from shard_coordinator.link.base import BaseLink
-from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome, Tickets
+from shard_coordinator.link.call_frames import Answer, Ask, Drop, More, Outcome, Tickets
 from shard_coordinator.link.in_process import listeners
 from shard_coordinator.link.peers import LinkClient, LinkRefusedError
 from shard_coordinator.link.wire import Wire
@@ -41,6 +41,9 @@ class Outgoing(Protocol):
 
     def answer(self, answer: Answer) -> None:
         """Take the owner's answer."""
+
+    def go_on(self, answer: Answer) -> None:
+        """Take an answer of a stream that is not its last. The link keeps the call."""
 
     def retry(self, cause: str) -> None:
         """Note that the call has not begun, and cannot begin through this link."""
@@ -106,7 +109,11 @@ class CallLink(BaseLink):
         """Keep the right to call after a renewal of the keys."""
         self._send_note(Tickets(str(tickets)))
 
-    def _send_note(self, frame: Drop | Tickets) -> None:
+    def ask_for_more(self, stream: Outgoing, size: int) -> None:
+        """Tell a stream's owner that its reader has taken items of this size."""
+        self._send_note(More(stream.frame.number, size))
+
+    def _send_note(self, frame: Drop | More | Tickets) -> None:
         self._notes.append(frame)
         self.flush_soon()
 
@@ -157,10 +164,15 @@ class CallLink(BaseLink):
             self.flush_soon()
         for answer in answers:
             outcome = answer.outcome
-            if outcome and outcome == Outcome.GOODBYE:  # most are 0, and a member is slow to read
-                self.has_got_goodbye = True
-                self.end()
-                return False
+            if outcome:  # most are 0, and a member is slow to read
+                if outcome in _NOT_LAST:
+                    if (stream := self.channels.get(answer.number)) is not None:
+                        stream.go_on(answer)
+                    continue
+                if outcome == Outcome.GOODBYE:
+                    self.has_got_goodbye = True
+                    self.end()
+                    return False
             if (call := self.channels.pop(answer.number, None)) is None:
                 continue
             if outcome in _REJECTIONS:
@@ -183,6 +195,7 @@ class CallLink(BaseLink):
                 call.retry("the connection has ended")
 
 
+_NOT_LAST: Final = frozenset({Outcome.OPENED, Outcome.ITEM})
 _REJECTIONS: Final = frozenset({Outcome.REJECTED, Outcome.NO_TICKET})
 
 

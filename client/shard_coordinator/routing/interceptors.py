@@ -12,9 +12,10 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from shard_coordinator.errors import ShardCoordinatorError
+from shard_coordinator.errors import ShardCoordinatorError, StreamInterrupted
 from shard_coordinator.link.call_texts import encode_texts
 from shard_coordinator.routing.methods import Method
+from shard_coordinator.routing.streams import Stream, declaration_of
 from shard_coordinator.routing.tracing.spans import Span
 from shard_coordinator.routing.tracing.tracers import Tracers, report_fault
 
@@ -30,7 +31,7 @@ class Call:
 
     namespace: str
     key: str
-    method: Method[Any, Any]
+    method: Method[Any, Any] | Stream[Any, Any]
     request: Any
     metadata: dict[str, str]
     """Up to 32 KiB of texts, which the router's interceptors fill, and the executor's read."""
@@ -80,7 +81,7 @@ class CallerInterceptors:
 
     def begin(self, key: str, method: Method[Any, Any], request: object) -> CallerScope:
         """Enter them for a call. Raises what an interceptor raises."""
-        scope, call = CallerScope(), Call(self._namespace, key, method, request, {})
+        scope, call = CallerScope(), Call(self._namespace, key, declaration_of(method), request, {})
         try:
             if self._tracers.libraries:
                 scope.enter(lambda call: self._traced(call, scope), call)
@@ -103,6 +104,9 @@ class CallerInterceptors:
             try:
                 yield
                 span.status = "OK"
+            except StreamInterrupted:  # as by each move
+                span.status = "INTERRUPTED"
+                raise
             except Exception as error:
                 reason = error.reason if isinstance(error, ShardCoordinatorError) else ""
                 span.status, span.failure = reason.upper() or "ERROR", type(error).__qualname__

@@ -19,6 +19,7 @@ _ERRORS: Final[Mapping[int, tuple[type[errors.ShardCoordinatorError], str]]] = {
     Outcome.OVERLOADED: (errors.Overloaded, "overloaded"),
     Outcome.UNKNOWN_METHOD: (errors.CallRefused, "unknown_method"),
     Outcome.BAD_REQUEST: (errors.CallRefused, "bad_request"),
+    Outcome.INTERRUPTED: (errors.StreamInterrupted, "interrupted"),
     Outcome.NO_STATE: (errors.Unavailable, "state_unavailable"),
 }
 

@@ -5,7 +5,7 @@ import contextlib
 import logging
 import os
 import random
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import replace
 from functools import partial
 from types import TracebackType
@@ -46,6 +46,8 @@ from shard_coordinator.routing.methods import Method
 from shard_coordinator.routing.missing_keys import MissingKeys
 from shard_coordinator.routing.receipts import Taken
 from shard_coordinator.routing.rejections import RecentRefresh, Rejections
+from shard_coordinator.routing.stream_reader import read_stream
+from shard_coordinator.routing.streams import Stream, opening_of
 from shard_coordinator.routing.table import Owner, RoutingTable
 from shard_coordinator.routing.table_file import read_table, write_table
 from shard_coordinator.wire.protocol import Cursor, OwnerAnswer, RoutedExecutor, RoutingAnswer
@@ -274,6 +276,18 @@ class Router:
     ) -> AskResults[K, R]:
         """Like `ask` for each key, with its own outcome. An owner gets up to 2,000 at a time."""
         return await (self._asker or self._new_asker()).ask_many(requests, method, timeout_s)
+
+    def stream[Q, I](
+        self, key: Key, stream: Stream[Q, I], request: Q, *, timeout_s: float = CALL_TIMEOUT_S
+    ) -> AsyncGenerator[I]:
+        """Yield the items of the owner's generator, which is cancelled when the reader leaves.
+
+        If its shard stops or its owner is lost, it is opened again with the stream's `resume`, or
+        else raises `StreamInterrupted`. Other errors are those of `ask`. `timeout_s` limits the
+        opening and each resumption, and not the wait for an item.
+        """
+        asker = self._asker or self._new_asker()
+        return read_stream(asker, self._clock, key, opening_of(stream), request, timeout_s)
 
     def _new_asker(self) -> Asker:
         if self._task is None or self._task.done() or self._task.cancelling():

@@ -12,6 +12,7 @@ from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored import calls
 from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.request_keys import RequestKeys
+from shard_coordinator.stored.stream_saves import StreamSaves, stop_changing
 from shard_coordinator.stored.values import StoredValue
 
 _READ_WAIT_MAX_S: Final = 86_400.0
@@ -53,6 +54,12 @@ class CallAnswer:
         self._keys.__exit__()
         if self._own is not None:
             await self._own.__aexit__(kind, error, trace)
+
+    def begin_stream(self) -> StreamSaves:
+        """Let no snapshot wait for the end of this call."""
+        if self._own is not None:
+            stop_changing(self._own._use)  # noqa: SLF001 - a public attribute would have to be kept
+        return StreamSaves(self._keys)
 
     async def wait(self, *, is_success: bool, read_timeout_s: float) -> None:
         """Return once the answer may be sent. Raises what `StoredValue.save` raises."""

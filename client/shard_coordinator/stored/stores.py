@@ -14,6 +14,7 @@ from shard_coordinator.codec import codecs
 from shard_coordinator.codec.value_options import codec_and_default
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
+from shard_coordinator.ownership.blocks import hold_block_if_in_stream
 from shard_coordinator.ownership.participants import OpenedStore
 from shard_coordinator.ownership.shard import Shard, participants_of
 from shard_coordinator.ownership.work import note_step, refusal
@@ -253,6 +254,7 @@ class Stored[T]:
         shard = _real(shard)
         name = shard.key if key is None else key_text(key)
         with shard.in_use(STATE_USE):
+            hold_block_if_in_stream(shard.activity)
             cache = self._open_cache(shard)
             run = cache.admitting(shard)
             if key is None or other_keys.is_own(cache, run, name, request_key):

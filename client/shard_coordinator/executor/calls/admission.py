@@ -13,6 +13,7 @@ from shard_coordinator.executor.calls.counts import CallCounts
 from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming, Phase
 from shard_coordinator.executor.calls.limits import CallLimits
 from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.streams import OpenStream
 from shard_coordinator.executor.calls.threads import ThreadLimits
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.executor.states import ShardStates
@@ -46,7 +47,7 @@ class Admission:
         self._receiver: Final = receiver
         self._states: Final = states
         self._loop: Final = asyncio.get_running_loop()
-        self._limits: Final = CallLimits()
+        self._limits: Final = {False: CallLimits(), True: CallLimits()}  # by `is_stream`
         self._thread_limits: Final = ThreadLimits()
         self._is_closed = False
 
@@ -62,7 +63,9 @@ class Admission:
         elif (served := self._served.get(frame.method)) is None:
             text = "its owner has no handler; deploy owners first"
             self._refuse(call, None, Outcome.UNKNOWN_METHOD, text)
-        elif self.tasks and (overload := self._limits.overload(served, frame.key)):
+        elif self.tasks and (
+            overload := self._limits[served.is_stream].overload(served, frame.key)
+        ):
             self._refuse(call, served, Outcome.OVERLOADED, overload)
         else:
             return served
@@ -113,6 +116,9 @@ class Admission:
     def enter(self, call: Incoming, served: Served, shard: Shard) -> Request:
         """Return the request that makes an admitted call its shard's work."""
         call.phase = Phase.ENTERED
+        if served.is_stream:
+            call.stream = stream = OpenStream(call, shard, read_only=served.method.read_only)
+            return Request(shard, stream, (), served.method.name)
         request = Request.whole(shard, served.method.name, served.what, (), call.frame.chain)
         if served.while_stopping and request.use is not None:
             request.use.runs_while_stopping = True
@@ -122,7 +128,7 @@ class Admission:
         """Count a call that waits. No other call can begin beside one that does not."""
         call.task = task
         self.tasks.add(task)
-        self._limits.add(served, call.frame)
+        self._limits[served.is_stream].add(served, call.frame)
         if call.phase is not Phase.BEGUN:
             # Without an answer, its caller could not know that it has not begun.
             left_s = min(call.frame.left_s, _WAIT_MAX_S)
@@ -142,7 +148,7 @@ class Admission:
             call.turn.end()
         if call.task is not None:
             self.tasks.discard(call.task)
-            self._limits.remove(served, call.frame)
+            self._limits[served.is_stream].remove(served, call.frame)
             call.task = None
         if call.timer is not None:
             call.timer.cancel()

@@ -9,7 +9,7 @@ from collections.abc import Container
 from typing import Final
 
 from shard_coordinator.executor.calls.incoming import Incoming
-from shard_coordinator.link.call_frames import Drop
+from shard_coordinator.link.call_frames import STREAM_SUFFIX, Drop
 from shard_coordinator.ownership.request_counts import OTHER_METHOD, RequestCounts
 
 
@@ -37,4 +37,4 @@ class CallCounts:
             self._requests.record_late_error(drop.key, self._name_of(drop.method), error)
 
     def _name_of(self, method: str) -> str:
-        return method if method in self._methods else OTHER_METHOD
+        return method.removesuffix(STREAM_SUFFIX) if method in self._methods else OTHER_METHOD

@@ -34,6 +34,9 @@ class Failures:
 
     def answer(self, call: Incoming, served: Served, error: Exception) -> None:
         """Answer a call for which a handler or a store has raised the error."""
+        if call.phase is Phase.BEGUN and served.is_stream and is_of_a_stop(error):
+            call.fail(Outcome.INTERRUPTED, text_of(error))
+            return
         is_crash = False
         if call.phase is Phase.BEGUN:
             outcome = Outcome.UNKNOWN if is_undecided(error) else Outcome.FAILED
@@ -64,6 +67,13 @@ def answer_without_result(call: Incoming) -> None:
         call.fail(Outcome.UNKNOWN, "the handler was cancelled")
     else:
         call.fail(Outcome.REJECTED, NOT_HERE)
+
+
+def is_of_a_stop(error: BaseException | None) -> bool:
+    """Whether the error says that the shard, or one of its values, is no longer served here."""
+    if isinstance(error, BaseExceptionGroup):
+        return all(map(is_of_a_stop, error.exceptions))
+    return isinstance(error, _OF_A_STOP)
 
 
 def is_undecided(error: BaseException) -> bool:

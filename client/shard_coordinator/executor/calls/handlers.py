@@ -40,6 +40,8 @@ class Handlers:
             return Outcome.REJECTED, b""
         call.phase = Phase.BEGUN
         try:
+            if call.stream is not None:
+                return await call.stream.run(handler(shard, call.request), served.responses.encode)
             if call.turn is None:
                 value = await handler(shard, call.request)
             else:

@@ -2,14 +2,15 @@
 
 import asyncio
 import enum
-from collections.abc import Awaitable
-from typing import Final, Protocol
+from collections.abc import AsyncGenerator, Awaitable, Callable
+from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
 from shard_coordinator.executor.calls.threads import Turn
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.call_frames import Ask, Outcome
+from shard_coordinator.ownership.participants import ItemSaves
 from shard_coordinator.ownership.requests import Request
 
 NOT_HERE: Final = "the shard does not run there"
@@ -17,11 +18,33 @@ NOT_HERE: Final = "the shard does not run there"
 type Result = tuple[Outcome, bytes]
 
 
+class Streaming(Protocol):
+    """What a link and the stages need of an `OpenStream`."""
+
+    def wait_for_saves(self, saves: ItemSaves) -> None:
+        """Hold each item until these keys are saved."""
+
+    async def run(self, items: AsyncGenerator[Any], encode: Callable[[Any], bytes]) -> Result:
+        """Send the generator's items until it ends."""
+
+    def widen(self, size: int = 0) -> None:
+        """Note that the reader has taken items, or that the link has room again."""
+
+    def interrupt(self) -> None:
+        """Cancel the generator."""
+
+
 class Answering(Protocol):
     """What a call needs of the link through which it has come."""
 
     def answer(self, number: int, outcome: Outcome, value: bytes) -> None:
-        """Send the call's only answer."""
+        """Send the call's last answer."""
+
+    def send(self, number: int, outcome: Outcome, value: bytes) -> None:
+        """Send an earlier answer of a stream."""
+
+    def has_room_for(self, stream: Streaming) -> bool:
+        """Whether the stream may make another item. If not, it is widened when it may."""
 
 
 class Trace(Protocol):
@@ -48,7 +71,7 @@ class Phase(enum.Enum):
 class Incoming(Struct, eq=False):
     """A call at its owner."""
 
-    _link: Answering
+    link: Answering
     frame: Ask
     phase: Phase = Phase.WAITING
     task: asyncio.Task[None] | None = None  # once it has had to wait
@@ -56,6 +79,7 @@ class Incoming(Struct, eq=False):
     request: object = None  # once it is decoded
     turn: Turn | None = None  # for a plain handler
     entered: Request | None = None  # once it has had to wait inside that
+    stream: Streaming | None = None  # while it is its shard's request
     trace: Trace | None = None
     has_failed_save: bool = False
     keeps_raised: bool = False  # for its interceptors
@@ -69,14 +93,16 @@ class Incoming(Struct, eq=False):
             self.trace.note_outcome(outcome)
         if not self.is_over:
             self.is_over = True
-            self._link.answer(self.frame.number, outcome, value)
+            self.link.answer(self.frame.number, outcome, value)
 
     def fail(self, outcome: Outcome, text: str) -> None:
         """Answer with an outcome that has a text."""
         self.answer(outcome, frames.encode_text(text))
 
     def drop(self) -> None:
-        """Keep the call from beginning. A handler that has begun goes on."""
+        """Keep the call from beginning. A handler that has begun goes on, but no stream does."""
         self.is_over = True
+        if self.stream is not None:
+            self.stream.interrupt()
         if self.phase is Phase.WAITING and self.task is not None:
             self.task.cancel()

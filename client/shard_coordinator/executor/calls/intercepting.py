@@ -18,6 +18,7 @@ from shard_coordinator.link.call_frames import Outcome
 from shard_coordinator.link.call_texts import decode_texts
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.interceptors import Call, OwnerInterceptor, unusable
+from shard_coordinator.routing.streams import declaration_of
 
 
 def intercepted(interceptors: tuple[OwnerInterceptor, ...], inner: Handle) -> Handle:
@@ -34,7 +35,9 @@ async def _intercept(  # noqa: PLR0917 - those of a `Handle`
     stored: Any,
 ) -> Result:
     metadata = decode_texts(call.frame.metadata)
-    about = Call(shard.namespace, shard.key, served.method, call.request, metadata, shard)
+    about = Call(
+        shard.namespace, shard.key, declaration_of(served.method), call.request, metadata, shard
+    )
     later = _LaterStages(call, partial(inner, call, served, shard, stored))
     try:
         await _inside(interceptors, about, later.run)

@@ -13,6 +13,7 @@ from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.link.call_frames import Ask
 
 _CALLS_MAX: Final = 10_000  # of one method
+_STREAMS_MAX: Final = 100_000
 _HELD_BYTES_MAX: Final = 256 << 20  # of all requests
 _KEY_SHARE: Final = 1 / 16  # of what is left of a reserve
 
@@ -28,7 +29,8 @@ class CallLimits:
         """Return why the executor cannot take another call for this key, if so."""
         count = served.counts.get(key, 0)
         if served.limit is None:
-            is_full = served.count >= _CALLS_MAX and count >= _allowance(served.count, _CALLS_MAX)
+            limit = _STREAMS_MAX if served.is_stream else _CALLS_MAX
+            is_full = served.count >= limit and count >= _allowance(served.count, limit)
         else:
             is_full = served.count >= served.limit
         if is_full:

@@ -1,15 +1,18 @@
 """The methods that an executor serves."""
 
 import inspect
-from collections.abc import Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Concatenate, Final, Protocol, overload
 
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator._support.user_code.callbacks import is_async
+from shard_coordinator.link.call_frames import STREAM_SUFFIX
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.methods import Method, codecs_of
+from shard_coordinator.routing.streams import Opening
 
-SHARD_CALLS_MAX: Final = 1_000
+_SHARD_CALLS_MAX: Final = 1_000
+_SHARD_STREAMS_MAX: Final = 20_000
 _INPUTS: Final = ("state", "stored")
 
 
@@ -27,6 +30,14 @@ class Register[Q, R](Protocol):
     ) -> Callable[Concatenate[Shard, Q, P], R]: ...
 
 
+class RegisterStream[Q, I](Protocol):
+    """The same for a `Stream`."""
+
+    def __call__[**P](  # noqa: D102 - see the class
+        self, handler: Callable[Concatenate[Shard, Q, P], AsyncIterator[I]], /
+    ) -> Callable[Concatenate[Shard, Q, P], AsyncIterator[I]]: ...
+
+
 class Served:
     """A method's handler, and its calls in progress."""
 
@@ -35,18 +46,24 @@ class Served:
         method: Method[Any, Any],
         handler: Callable[..., Any],
         limit: int | None,
-        shard_limit: int,
+        shard_limit: int | None,
         *,
         while_stopping: bool = False,
     ) -> None:
+        self.is_stream: Final = isinstance(method, Opening)
+        if self.is_stream and while_stopping:
+            raise TypeError("`while_stopping` is for methods; a stream runs until its shard stops")
+        if shard_limit is None:
+            shard_limit = _SHARD_STREAMS_MAX if self.is_stream else _SHARD_CALLS_MAX
         if limit is not None:
             _check_limit("max_calls", limit)
         _check_limit("max_calls_per_shard", shard_limit)
         self.method: Final = method
         self.requests, self.responses = codecs_of(method)
+        self.sent_name: Final = method.name + STREAM_SUFFIX * self.is_stream
         self.handler: Final = handler
         self.inputs: Final = _inputs_of(handler, method)
-        self.is_plain: Final = not is_async(handler)
+        self.is_plain: Final = not (self.is_stream or is_async(handler))
         self.what: Final = f"a call of {method.name}"
         self.limit: Final = limit
         self.shard_limit: Final = shard_limit
@@ -63,8 +80,11 @@ def _check_limit(name: str, value: object) -> None:
 def _inputs_of(handler: Callable[..., Any], method: Method[Any, Any]) -> tuple[str, ...]:
     """Return the inputs that the handler names after the request. Raises TypeError."""
     what = f"the handler of {method.name!r}"
-    if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
-        raise TypeError(f"{what} must return its response, and cannot be a generator")
+    if isinstance(method, Opening):  # a thread could not be cancelled
+        if not any(map(inspect.isasyncgenfunction, (handler, inspect.unwrap(handler)))):
+            raise TypeError(f"{what} must be an async generator")
+    elif inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
+        raise TypeError(f"{what} cannot be a generator, unless you declare it as a `Stream`")
     try:
         signature = signature_of(handler)
     except ValueError:  # a function in C may have none

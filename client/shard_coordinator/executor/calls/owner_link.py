@@ -1,14 +1,15 @@
 """The owner's side of a link that carries calls."""
 
+import itertools
 import logging
 from collections.abc import Callable, Collection
 from typing import Final
 
-from shard_coordinator.executor.calls.incoming import Incoming, Phase
+from shard_coordinator.executor.calls.incoming import Incoming, Phase, Streaming
 from shard_coordinator.executor.calls.unread import SharedMemory, UnreadAnswers
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.base import BaseLink
-from shard_coordinator.link.call_frames import Answer, Ask, Drop, Outcome
+from shard_coordinator.link.call_frames import Answer, Ask, Drop, More, Outcome
 from shard_coordinator.link.wire import Wire
 from shard_coordinator.values.marks import for_old_worker
 from shard_coordinator.wire.call_tickets import digest_of
@@ -17,6 +18,7 @@ _log: Final = logging.getLogger("shard_coordinator.executor")
 
 NO_TICKET: Final = "the router has no valid key for calls in this namespace"
 _BACKLOG_BYTES_MAX: Final = 64 << 20  # of unread answers, beyond which a link's calls are rejected
+_WAKE_MAX: Final = 64  # streams in one iteration of the event loop, which may fill the link again
 _REJECTIONS_MAX: Final = 1_000_000  # in a row for that reason, beyond which the link ends
 
 
@@ -53,12 +55,18 @@ class OwnerLink(BaseLink):
         self._unsent_bytes = 0
         self._unread: Final = UnreadAnswers(memory)
         self._rejections = 0
+        self._held_streams: Final[dict[Streaming, None]] = {}  # until it has room, oldest first
         wire.on_room = self._write_unread
 
     @property
     def has_ticket(self) -> bool:
         """Whether the router may still call."""
         return not self._digests.isdisjoint(self._valid_digests())
+
+    @property
+    def has_calls(self) -> bool:
+        """Whether it has any beside streams, which may never end."""
+        return any(call.stream is None for call in self.channels.values())
 
     def receive(self, batch: bytes) -> bool:
         """Begin the calls. The answers of those that do not wait leave in one message."""
@@ -80,6 +88,9 @@ class OwnerLink(BaseLink):
                     self._begin(call)
                 else:
                     call.fail(*refusal)
+            elif isinstance(frame, More):
+                if (read := self.channels.get(frame.number)) and read.stream is not None:
+                    read.stream.widen(frame.size)
             elif isinstance(frame, Drop):
                 self._drop(frame)
             else:
@@ -116,6 +127,29 @@ class OwnerLink(BaseLink):
         else:
             self.flush_soon()
 
+    def send(self, number: int, outcome: Outcome, value: bytes) -> None:
+        """Queue an answer of a stream that is not its last."""
+        self._unsent.append(Answer(number, outcome, value))
+        self._unsent_bytes += frames.FRAME_BYTES + len(value)
+        if self._unsent_bytes >= frames.FLUSH_BYTES:
+            self.flush()
+        else:
+            self.flush_soon()
+
+    def has_room_for(self, stream: Streaming) -> bool:
+        """Whether the stream may make another item, behind which answers would have to wait."""
+        if self._wire.is_full or self._unread.size:
+            self._held_streams[stream] = None
+            return False
+        return True
+
+    def _wake_streams(self) -> None:
+        if self._held_streams and not (self._wire.is_full or self._unread.size):
+            for stream in list(itertools.islice(self._held_streams, _WAKE_MAX)):
+                del self._held_streams[stream]
+                stream.widen()
+            self.loop.call_soon(self._wake_streams)
+
     def flush(self) -> None:
         """Send the queued answers."""
         if not self._unsent:
@@ -133,6 +167,7 @@ class OwnerLink(BaseLink):
         try:
             while self._unread.size and not self._wire.is_full:
                 self._wire.write(self._unread.take())
+            self._wake_streams()
         except OSError as error:
             self._give_up(error)
 
@@ -150,6 +185,7 @@ class OwnerLink(BaseLink):
         for call in list(self.channels.values()):
             if call.phase is Phase.BEGUN:
                 call.fail(Outcome.UNKNOWN, "the owner has exited while the handler was running")
+                call.drop()
         self._drop_calls()
         self.answer(0, Outcome.GOODBYE, b"")
 
@@ -163,6 +199,7 @@ class OwnerLink(BaseLink):
     def end(self) -> None:
         """Drop the unread answers, and the calls that have not begun."""
         self._unread.clear()
+        self._held_streams.clear()
         self._drop_calls()
 
     def _drop_calls(self) -> None:

@@ -87,7 +87,7 @@ class CallPort(LinkServer):
             self._stages.tracers.find()
             self._health.tick()
             links = (link for link in self._links if isinstance(link, OwnerLink))
-            expired = {link for link in links if not (link.has_ticket or link.channels)}
+            expired = {link for link in links if not (link.has_ticket or link.has_calls)}
             for link in expired & self._expired:
                 link.dismiss()
             self._expired = expired

@@ -1,10 +1,10 @@
 """The stage that opens a call's stored values, and holds its answer until they are saved."""
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable, Coroutine
 from typing import Any, Final
 
 from shard_coordinator import errors
-from shard_coordinator.executor.calls.failures import text_of
+from shard_coordinator.executor.calls.failures import is_of_a_stop, text_of
 from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.states import ShardStates
@@ -12,7 +12,7 @@ from shard_coordinator.link.call_frames import Outcome
 from shard_coordinator.ownership.participants import Participants, StoreRequest
 from shard_coordinator.ownership.shard import Shard
 
-type Handle = Callable[[Incoming, Served, Shard, Any], Awaitable[Result]]
+type Handle = Callable[[Incoming, Served, Shard, Any], Coroutine[Any, Any, Result]]
 """The stages that run inside this one. They get the `StoredValue` of `state`, if there is one."""
 
 
@@ -37,6 +37,8 @@ class Saves:
     ) -> Result:
         """The result is encoded before the save, so that it shows no later change."""
         async with stores as stored:
+            if call.stream is not None:
+                call.stream.wait_for_saves(stores.begin_stream())
             result = await handle(call, served, shard, stored)
             if call.phase is not Phase.BEGUN:
                 return result
@@ -50,6 +52,8 @@ class Saves:
                 )
             except Exception as error:
                 call.has_failed_save = True
+                if served.is_stream and is_of_a_stop(error):
+                    raise  # its reader may resume it
                 is_unknown = isinstance(error, errors.OutcomeUnknown)
                 text = f"the handler has run, but its save has not succeeded: {text_of(error)}"
                 call.fail(Outcome.UNKNOWN if is_unknown else Outcome.NOT_SAVED, text)

@@ -12,7 +12,7 @@ from shard_coordinator.routing.tracing.tracers import Tracers
 
 # As with gRPC, a server's span is an error only if the fault is its own.
 _NO_FAULTS: Final = frozenset(
-    {Outcome.RETURNED, Outcome.RAISED, Outcome.REJECTED, Outcome.BAD_REQUEST}
+    {Outcome.RETURNED, Outcome.RAISED, Outcome.REJECTED, Outcome.BAD_REQUEST, Outcome.INTERRUPTED}
 )
 
 

@@ -222,6 +222,9 @@ class ShardRun:
             if error is not None:
                 _log.info("run_failed_during_stop shard=%r error=%r", self.key, error_text(error))
             return
+        for use in () if self.is_serving else shard.activity.requests():
+            if use.is_stream:  # it would wait for ever for changes of the state that has ended
+                use.interrupt()
         if run is self._run and self._is_state_closed:
             return  # it starts again after the state
         is_finished = shard.is_finished and not shard.activity.was_unlisted
