@@ -212,8 +212,8 @@ class Shard:
         a new key, for one that has ended without a wake, when the shard's code restarts on
         this executor, and in `on_prepare`.
 
-        It is false, too, after a restore, a recovery or a restart of all nodes, and if the last
-        owner or a node is older than 0.20.0. In tests, pass it to `LoneShard`.
+        It is false, too, after a restore, a recovery or a restart of all nodes. In tests, pass
+        it to `LoneShard`.
         """
         return self._state.last_stop_was_clean
 
