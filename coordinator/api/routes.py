@@ -59,6 +59,7 @@ from coordinator.api.handlers import (
     jobs,
     routing,
     system,
+    unreachable_ports,
 )
 from coordinator.api.schemas.data_plane import (
     AcksRequest,
@@ -70,7 +71,7 @@ from coordinator.api.schemas.data_plane import (
     OwnersResponse,
 )
 from coordinator.api.schemas.jobs import JobsRequest, JobsResponse
-from coordinator.core.model.reports import HeartbeatRequest
+from coordinator.core.model.reports import HeartbeatRequest, RouterReport
 from shard_coordinator.wire.protocol import (
     CallKeysAnswer,
     DepartedAnswer,
@@ -184,6 +185,20 @@ _DATA_PLANE: Final = (
         summary="Get the secret keys for calls to executors.",
         parameters=(CONSISTENCY,),
         response=CallKeysAnswer,
+        reasons=MISSING,
+    ),
+    Route(
+        method="POST",
+        path=f"{NS}/routing/unreachable",
+        operation_id="routers.unreachable",
+        handler=unreachable_ports.report,
+        audience="router",
+        permission=Permission.CALL,
+        summary="Report ports for calls that give no response.",
+        leader=LeaderForwarding.REQUIRED,
+        body=RouterReport,
+        body_bytes_max=LIST_BYTES,
+        statuses=(204,),
         reasons=MISSING,
     ),
     Route(

@@ -26,7 +26,12 @@ from coordinator.core.queries.holds import list_holds
 from coordinator.core.queries.pools import executors_needed, pool_statuses
 from coordinator.core.queries.shard_health import namespace_health
 from coordinator.core.queries.status import recent_load
-from coordinator.core.queries.traffic import NAMES_MAX, list_names, unreachable_hosts
+from coordinator.core.queries.traffic import (
+    NAMES_MAX,
+    hosts_that_routers_miss,
+    list_names,
+    unreachable_hosts,
+)
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.state.room import live_limits
 from coordinator.core.tracking.capacity import is_saturated
@@ -124,7 +129,7 @@ def add_soft_state(
     _add_balance(families, name, namespace, soft, fleet)
     _add_limits(families, name, namespace, soft, fleet)
     _add_leader_stats(families, name, soft, now)
-    _add_reachability(families, name, namespace, soft)
+    _add_reachability(families, name, namespace, soft, now)
     _add_unhealthy(families, name, namespace, soft, now)
     return LeaderView(
         namespace,
@@ -262,11 +267,12 @@ def _from_zero(labels: Iterable[str], counts: dict[str, int]) -> dict[str, int]:
 
 
 def _add_reachability(
-    families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState
+    families: MetricFamilies, name: str, namespace: NamespaceState, soft: SoftState, now: float
 ) -> None:
     """Add the network faults between workers, with the labels that an alert's text needs."""
     families.add("workers_cut_off", len(soft.cut_off.keys() & namespace.executors), name)
-    for one in unreachable_hosts(namespace, soft)[:NAMES_MAX]:
+    unconfirmed = hosts_that_routers_miss(namespace, soft, now, is_closed_to_all=True)
+    for one in [*unreachable_hosts(namespace, soft), *unconfirmed][:NAMES_MAX]:
         labels = (one.host, list_names(one.addresses), list_names(one.from_hosts))
         families.add("workers_unreachable", len(one.from_hosts), name, *labels)
 

@@ -14,6 +14,7 @@ from shard_coordinator import views
 from shard_coordinator.network import calls
 from shard_coordinator.network.calls import Call
 from shard_coordinator.wire import protocol
+from shard_coordinator.wire.ports import RouterReport
 
 SHARD_EPOCH = protocol.EpochRef(key="a", epoch=1)
 NS = "ns"
@@ -73,6 +74,7 @@ SAMPLES: dict[str, list[Call[Any]]] = {
     "owner": [calls.owner(NS, "a/b")],
     "owners": [calls.owners(NS, ["a/b", "c"])],
     "call_keys": [calls.call_keys(NS)],
+    "report_unreachable": [calls.report_unreachable(NS, RouterReport("r", "h", {"e": "x"}, ["f"]))],
     "departed": [calls.departed(NS, "e1")],
     "routing": [
         calls.routing(NS, after=None, wait_s=0.0),

@@ -25,7 +25,8 @@ DRAIN: Final = (
     " shards_starting starting shards_failing shards_failed_once backed_off"
 )
 EXECUTOR: Final = (
-    "executor status incarnation host address zone version labels pool max_shards max_memory memory"
+    "executor status incarnation host address call_address zone version labels pool max_shards"
+    " max_memory memory"
     " capacity load owned_load utilisation recent_load recent_utilisation silent backed_off cut_off"
     " health_error traffic shards starting failing restarts restarted_at problem releasing waiting"
     " heartbeat_age_s process"

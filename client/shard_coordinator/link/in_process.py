@@ -12,10 +12,23 @@ from typing import Any, Final
 
 from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.green_threads import running_loop
+from shard_coordinator.link.addresses import WorkerAddress
 from shard_coordinator.link.wire import Wire
 
 listeners: Final[dict[str, Listener]] = {}
 """By address."""
+
+
+def is_simulated(address: str) -> bool:
+    """Whether this is the address of a test's executor, which has no socket. Raises ValueError."""
+    return not WorkerAddress.parse(address).port
+
+
+async def connect_in_process(address: str) -> Wire:
+    """Return a connection to the executor of this process that has the address."""
+    if (listener := listeners.get(address)) is None:
+        raise ConnectionRefusedError("the executor has ended")
+    return listener.connect()
 
 
 class Listener:

@@ -45,10 +45,6 @@ class LinkClient[L: BaseLink](abc.ABC):
             return None
         return link
 
-    def responding(self) -> list[str]:
-        """Return the addresses whose links can take a request now."""
-        return [address for address in self._open if self.open_link(address) is not None]
-
     def connect(self, address: str, own_name: str) -> asyncio.Future[L | str]:
         """Begin to open a link, unless there is one. The result is the link or an error."""
         pending = self._links.get(address)

@@ -14,6 +14,7 @@ from shard_coordinator._support.parsing.values import (
     normalize_choice,
 )
 from shard_coordinator.wire import protocol
+from shard_coordinator.wire.ports import RouterReport
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -211,6 +212,18 @@ def departed(namespace: str, executor: str) -> Call[protocol.DepartedAnswer]:
 def call_keys(namespace: str) -> Call[protocol.CallKeysAnswer]:
     """Get the keys for calls to executors."""
     return read(f"{namespace_path(namespace)}/routing/call-keys", protocol.CallKeysAnswer)
+
+
+def report_unreachable(namespace: str, report: RouterReport) -> Call[None]:
+    """Tell the leader which ports for calls a router cannot reach."""
+    return Call(
+        method="POST",
+        path=f"{namespace_path(namespace)}/routing/unreachable",
+        answer=type(None),
+        body=protocol.encoded(report),
+        needs_leader=True,
+        is_optional=True,
+    )
 
 
 def _long_poll(after: str | None, wait_s: float) -> tuple[tuple[str, str], ...]:

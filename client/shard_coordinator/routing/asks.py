@@ -33,6 +33,7 @@ from shard_coordinator.routing.call_links import CallLink, CallLinks
 from shard_coordinator.routing.interceptors import CallerInterceptors, CallerScope
 from shard_coordinator.routing.lanes import Lane, has_room, send_more
 from shard_coordinator.routing.methods import Method, codecs_of, read_answer
+from shard_coordinator.routing.port_reports import PortReports
 from shard_coordinator.routing.stream_channels import StreamChannel
 from shard_coordinator.routing.table import Owner
 from shard_coordinator.values.codec import ValueCodec
@@ -219,7 +220,12 @@ class Asker:
     """One router's calls and links. Create it in a context that belongs to no shard."""
 
     def __init__(
-        self, routes: Routes, router: Table, keys: CallKeys, interceptors: CallerInterceptors
+        self,
+        routes: Routes,
+        router: Table,
+        keys: CallKeys,
+        reports: PortReports,
+        interceptors: CallerInterceptors,
     ) -> None:
         self._interceptors: Final = interceptors
         self._routes: Final = routes
@@ -235,6 +241,7 @@ class Asker:
         self._alarm_at = math.inf
         self.is_closed = False
         self._ticks: Final = asyncio.create_task(self._tick())
+        self._reports: Final = asyncio.create_task(reports.run(self._links, router.executors))
 
     async def ask(self, key: Key, method: Method[Any, Any], request: Any, timeout_s: float) -> Any:
         """See `Router.ask`."""
@@ -466,6 +473,6 @@ class Asker:
         for group in self._groups:
             for call in group.calls:
                 call.give_up("the router was closed")
-        await cancel_tasks([self._ticks])
+        await cancel_tasks([self._ticks, self._reports])
         await self._repair.close()
         await self._links.close()

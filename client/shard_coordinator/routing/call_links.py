@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.link import call_frames as frames
-from shard_coordinator.link.addresses import WorkerAddress
 from shard_coordinator.link.base import BaseLink
 from shard_coordinator.link.call_frames import Answer, Ask, Drop, More, Outcome, Tickets
-from shard_coordinator.link.in_process import listeners
+from shard_coordinator.link.in_process import connect_in_process, is_simulated, listeners
 from shard_coordinator.link.peers import LinkClient, LinkRefusedError
 from shard_coordinator.link.wire import Wire
 from shard_coordinator.routing.call_keys import CallKeys
@@ -226,10 +225,8 @@ class CallLinks(LinkClient[CallLink]):
 
     async def _connect(self, address: str) -> Wire:
         """Use no Unix socket, on which only a web worker can check who has answered."""
-        if (listener := listeners.get(address)) is not None:
-            return listener.connect()
-        if not WorkerAddress.parse(address).port:  # an executor of a test has no socket
-            raise ConnectionRefusedError("the executor has ended")
+        if address in listeners or is_simulated(address):
+            return await connect_in_process(address)
         return await self._dialer.connect(address)
 
     async def _shake_hands(self, wire: Wire, address: str, name: str) -> None:

@@ -44,6 +44,7 @@ from shard_coordinator.routing.interceptors import CallerInterceptors, Intercept
 from shard_coordinator.routing.lookups import LookupBatcher
 from shard_coordinator.routing.methods import Method
 from shard_coordinator.routing.missing_keys import MissingKeys
+from shard_coordinator.routing.port_reports import PortReports
 from shard_coordinator.routing.receipts import Taken
 from shard_coordinator.routing.rejections import RecentRefresh, Rejections
 from shard_coordinator.routing.stream_reader import read_stream
@@ -120,6 +121,7 @@ class Router:
         self._lookups: Final = LookupBatcher(self._connection, namespace, clock)
         self._call_keys: Final = CallKeys(self._connection, namespace, self._rng)
         self._interceptors: Final = checked(interceptors)
+        self._port_reports: Final = PortReports(self._connection, namespace, self._rng)
         self._asker: Asker | None = None  # from the first call on
         self._table: Final = RoutingTable(fallback_fleet)
         self._missing: Final = MissingKeys(self._table, self._look_up_many)
@@ -293,7 +295,9 @@ class Router:
         if self._task is None or self._task.done() or self._task.cancelling():
             raise RuntimeError("a router makes calls only inside its `async with` block")
         interceptors = CallerInterceptors(self._namespace, self._interceptors)
-        self._asker = self._context.run(Asker, self._routes, self, self._call_keys, interceptors)
+        self._asker = self._context.run(
+            Asker, self._routes, self, self._call_keys, self._port_reports, interceptors
+        )
         return self._asker
 
     async def call[T](

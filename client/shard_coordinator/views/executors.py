@@ -99,6 +99,7 @@ class ExecutorView(Struct, frozen=True):
     already counts at its next owner."""
     requests: ExecutorRequestsView | None = None
     """Its shards' recent requests; null if it is silent, or has reported none."""
+    call_address: str = ""  #: `HOST:PORT` at which routers call it, if it serves methods.
 
 
 class ReturningExecutor(Struct, frozen=True):

@@ -14,6 +14,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from shard_coordinator.wire.ports import PortsReport
 from shard_coordinator.wire.requests import RequestsReport
 from shard_coordinator.wire.traffic import Traffic
 
@@ -177,6 +178,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     other_work: Work | UnsetType = UNSET  # work without a shard, for which a drain waits
     interrupted: int = 0  # requests and blocks, since the last successful heartbeat
     traffic: Traffic | UnsetType = UNSET
+    ports: PortsReport | UnsetType = UNSET  # only after a response with `check_ports`
     failing: dict[str, Failures] | UnsetType = UNSET  # by key in `shards`, and sent only with it
     warning: str = ""  # for operators, in every heartbeat while it holds
     notice: str = ""  # like `warning`, but `cluster check` does not fail for it
@@ -346,6 +348,7 @@ class HeartbeatAnswer(Struct, frozen=True):
     file_mark: str = ""  # the `FILE_MARK_LABEL` of the peer whose SQLite file it must share
     file_mark_is_tentative: bool = False  # that peer may have another list of keys
     ticket_digests: list[str] = []  # with `call_address`; see `call_tickets`
+    check_ports: list[str] | None = None  # other executors' ports to try; see `ports`
 
 
 class Assignment(Struct, frozen=True):

@@ -22,6 +22,7 @@ from coordinator.api.http.slices import collect_in_slices
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.api.schemas.executors import EvictRequest, ExecutorsResponse, ExecutorView
 from coordinator.core.commands import Applied, EvictExecutor
+from coordinator.core.failures.trackers.call_ports import endpoint_of
 from coordinator.core.model.actions import Cordon
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import Executor, ExecutorProfile, ExecutorStatus
@@ -191,6 +192,7 @@ def _executor_view(
         incarnation=executor.incarnation,
         host=profile.host,
         address=profile.address,
+        call_address=endpoint_of(profile.call_address),
         zone=profile.zone,
         version=profile.version,
         labels=dict(profile.labels),

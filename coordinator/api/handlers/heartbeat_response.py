@@ -58,6 +58,7 @@ def heartbeat_response(
     has_file = FILE_MARK_LABEL in heartbeat.body.labels
     digest = heartbeat.body.key_list.digest if heartbeat.body.key_list else ""
     peer = deciding_file_mark(state, name, soft.key_lists, digest) if has_file else PeerMark()
+    check_ports = soft.ports.to_check(name) if soft.ports.doubts else None
     response = replace(
         _FEATURES,
         lease_ttl_s=policy.lease_ttl_s,
@@ -81,6 +82,7 @@ def heartbeat_response(
         file_mark=peer.mark or UNSET,
         file_mark_is_tentative=peer.is_tentative or UNSET,
         ticket_digests=_ticket_digests(state.info.call_keys, heartbeat.profile.call_address),
+        check_ports=UNSET if check_ports is None else check_ports,
         regressions=count_regressions(state, soft, name) or UNSET,
     )
     if heartbeat.body.joining:

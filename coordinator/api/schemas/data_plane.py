@@ -110,6 +110,9 @@ class HeartbeatResponse(Struct, kw_only=True):
     """True if that peer's list of keys is not known, so that it may not be a peer at all."""
     ticket_digests: list[str] | UnsetType = UNSET
     """With `call_address`: the digests of the tickets with which routers may call this executor."""
+    check_ports: list[str] | UnsetType = UNSET
+    """Present while routers miss a port for calls. Keep trying to connect to these addresses, if
+    there are any, and send `ports`."""
 
 
 class AssignmentRecord(Struct, frozen=True, gc=False):

@@ -52,6 +52,7 @@ def _has_faults(namespace: NamespaceState, soft: SoftState) -> bool:
         or namespace.strikes
         or soft.tasks.executors
         or soft.traffic.has_failures
+        or soft.ports.doubts
         or soft.health_checks.failing
         or len(soft.strays)
     )

@@ -5,13 +5,16 @@ one message, request or `in_use()` block. A *job* is always a scheduled function
 it is a *run*. The one exception is the released name `needs_job`, which is about work.
 """
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from msgspec import UNSET, Meta, Struct, UnsetType
 
 from coordinator.core.model.jobs import JOBS_MAX, OVERDUE_KEYS_MAX
 from coordinator.core.model.policy import MEMORY_MAX, LeaseSeconds, ShardCount
 from coordinator.core.model.types import EPOCH_MAX, ExecutorStatus
+
+PORTS_MAX: Final = 256
+"""In one list of a report about ports for calls."""
 
 Measurement = Annotated[float, Meta(ge=0, le=1_000_000_000_000)]
 Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
@@ -153,6 +156,28 @@ class TrafficReport(Struct, frozen=True, forbid_unknown_fields=True):
     store_error: str = ""  #: The store's last error. The first 256 characters are kept.
 
 
+class RouterReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """The executors whose ports for calls a router cannot reach, and some that it can."""
+
+    router: IncarnationId  #: A random ID of the router.
+    host: ShortText = ""  #: The router's machine, for operators.
+    unreachable: Annotated[dict[ShortText, ShortText], Meta(max_length=PORTS_MAX)]
+    """By executor name, the `call_address` that has given no response for some seconds. It
+    replaces the router's last list."""
+    reached: Annotated[tuple[ShortText, ...], Meta(max_length=PORTS_MAX)] = ()
+    """The names of executors that respond, starting with those of different hosts."""
+
+
+class PortsReport(Struct, frozen=True, forbid_unknown_fields=True):
+    """What an executor knows about its own port for calls, and about those in `check_ports`."""
+
+    alone_s: Measurement = 0.0  #: Seconds since it has heard a router of another machine.
+    reached: Annotated[tuple[ShortText, ...], Meta(max_length=PORTS_MAX)] = ()
+    """The addresses at which its last attempt has succeeded."""
+    unreachable: Annotated[dict[ShortText, Measurement], Meta(max_length=PORTS_MAX)] = {}
+    """By address, for how many seconds its attempts have failed."""
+
+
 class RequestTotals(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The requests of one method that have ended since the process started."""
 
@@ -264,6 +289,7 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     metrics."""
     traffic: TrafficReport | None = None
     """The requests of an executor that forwards to others."""
+    ports: PortsReport | None = None  #: Only after a response with `check_ports`.
     failing: dict[str, TaskFailures] | None = None
     """By key in `shards`, the tasks that failed and have not run for two minutes since. An executor
     that restarts tasks sends it with every `shards`, even if it is empty."""

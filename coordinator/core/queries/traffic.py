@@ -1,10 +1,12 @@
-"""Describes the hosts whose workers cannot reach each other."""
+"""Describes the hosts whose workers cannot be reached, by other workers or by routers."""
 
 from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from heapq import nsmallest
 from typing import Final
 
+from coordinator.core.failures.trackers.call_ports import endpoint_of
+from coordinator.core.model.types import Executor
 from coordinator.core.queries.plurals import counted
 from coordinator.core.state.namespace import NamespaceState
 from coordinator.core.tracking.soft_state import SoftState
@@ -15,7 +17,7 @@ NAMES_MAX: Final = 5
 
 @dataclass(frozen=True, slots=True)
 class UnreachableHost:
-    """A host with workers from which other workers get no response."""
+    """A host with workers from which others get no response."""
 
     host: str
     addresses: set[str]
@@ -25,14 +27,39 @@ class UnreachableHost:
 
 def unreachable_hosts(namespace: NamespaceState, soft: SoftState) -> list[UnreachableHost]:
     """The confirmed pairs, starting with the host that most others cannot reach."""
+    links = soft.links
+    return _by_host(
+        (
+            record,
+            record.profile.call_address if name in links.closed_ports else record.profile.address,
+            hosts_of(namespace, reporters),
+        )
+        for name, reporters in links.reporters.items()
+        if (record := namespace.executors.get(name)) is not None
+    )
+
+
+def hosts_that_routers_miss(
+    namespace: NamespaceState, soft: SoftState, now: float, *, is_closed_to_all: bool
+) -> list[UnreachableHost]:
+    """The ports for calls that routers cannot reach, and for which no witness confirms that."""
+    return _by_host(
+        (record, record.profile.call_address, port.router_hosts)
+        for port in soft.ports.missed(namespace, now)
+        if port.is_closed_to_all == is_closed_to_all
+        and port.executor not in soft.links.closed_ports
+        and (record := namespace.executors.get(port.executor)) is not None
+    )
+
+
+def _by_host(ports: Iterable[tuple[Executor, str, list[str]]]) -> list[UnreachableHost]:
+    """Group executors, each with its address and the hosts that cannot reach it."""
     found: dict[str, UnreachableHost] = {}
-    for target, reporters in soft.links.reporters.items():
-        record, from_hosts = namespace.executors.get(target), hosts_of(namespace, reporters)
-        if record is not None and from_hosts:
-            host = record.profile.host or target
+    for record, address, from_hosts in ports:
+        if from_hosts:
+            host = record.profile.host or record.id
             entry = found.setdefault(host, UnreachableHost(host, set(), set()))
-            address = record.profile.address.rpartition("://")[2].partition("#")[0]
-            entry.addresses.add(address or target)
+            entry.addresses.add(endpoint_of(address) or record.id)
             entry.from_hosts.update(from_hosts)
     return sorted(found.values(), key=lambda entry: (-len(entry.from_hosts), entry.host))
 
@@ -43,7 +70,7 @@ def hosts_of(namespace: NamespaceState, executors: Iterable[str]) -> list[str]:
     return sorted({record.profile.host or record.id for record in records})
 
 
-def describe_unreachable(hosts: list[UnreachableHost]) -> str:
+def describe_unreachable(hosts: list[UnreachableHost], callers: str = "Workers") -> str:
     """Name the first hosts and their addresses."""
     parts = [
         f"{list_names(one.from_hosts)} cannot reach {one.host} at {list_names(one.addresses)}"
@@ -51,7 +78,7 @@ def describe_unreachable(hosts: list[UnreachableHost]) -> str:
     ]
     unnamed = len(hosts[NAMES_MAX:])
     more = f"; this affects {counted(unnamed, 'more host')}" if unnamed else ""
-    return f"Workers on {'; '.join(parts)}{more}."
+    return f"{callers} on {'; '.join(parts)}{more}."
 
 
 def list_names(names: Collection[str]) -> str:

@@ -102,6 +102,8 @@ def record_heartbeat(namespace: NamespaceState, soft: SoftState, heartbeat: Hear
     record_utilisation(namespace, soft, heartbeat)
     soft.work.record(namespace, heartbeat)
     soft.traffic.record(namespace, heartbeat)
+    if soft.ports.doubts:
+        soft.ports.record(namespace, heartbeat)
     soft.requests.record(heartbeat)
     soft.health_checks.record(heartbeat)
     if namespace.drain_targets or namespace.failure_marks:

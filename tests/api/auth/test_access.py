@@ -60,7 +60,7 @@ def allowed_roles(route: Route) -> set[str]:
             return {"executor", "worker", "viewer", "operator"}
         case "executor", _:
             return {"executor", "worker", "operator"}
-        case "router", _ if route.path.endswith("/call-keys"):
+        case "router", _ if route.path.endswith(("/call-keys", "/unreachable")):
             return {"router", "worker", "operator"}
         case "router", _:
             return {"router", "worker", "viewer", "operator"}

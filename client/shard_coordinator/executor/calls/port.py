@@ -7,6 +7,7 @@ import os
 from collections.abc import Collection
 from typing import Final
 
+from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.tasks import cancel_tasks
@@ -14,6 +15,7 @@ from shard_coordinator.errors import TimedOut
 from shard_coordinator.executor.calls.owner_link import NO_TICKET, OwnerLink, digests_of
 from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.executor.calls.unread import SharedMemory
+from shard_coordinator.executor.calls.witness import Witness
 from shard_coordinator.executor.components import Components
 from shard_coordinator.link.addresses import PeerAddress, WorkerAddress, read_address
 from shard_coordinator.link.call_frames import CALLS_PROTOCOLS
@@ -22,6 +24,7 @@ from shard_coordinator.link.in_process import Listener
 from shard_coordinator.link.own_ip import wait_for_host
 from shard_coordinator.link.server import LinkServer
 from shard_coordinator.link.wire import CONNECT_TIMEOUT_S, Wire
+from shard_coordinator.wire.ports import PortsReport
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 
@@ -40,6 +43,9 @@ class CallPort(LinkServer):
         self._unread_memory: Final = SharedMemory()
         self._resources: Final = contextlib.ExitStack()
         self._expired: set[OwnerLink] = set()  # the idle links without a ticket at the last tick
+        self._witness: Final = Witness(self._heartbeats.send_now)
+        self._heard_at = lease_now_s()  # a router of another machine
+        self._heartbeats.body.ports = self._report
 
     async def open(self, join_timeout_s: float, *, is_simulated: bool) -> str:
         """Wait for the network, begin to accept links, and return the address to register."""
@@ -81,20 +87,33 @@ class CallPort(LinkServer):
             ) from error
 
     async def watch_links(self) -> None:
-        """Close the links of routers that have vanished, or have lost the right to call."""
+        """Close the links of routers that have vanished, or have lost the right to call.
+
+        Also try the ports that the leader has asked about.
+        """
         while True:
             await asyncio.sleep(TICK_S)
             self._stages.tracers.find()
             self._health.tick()
+            if self._health.hears_other_machine():
+                self._heard_at = lease_now_s()
+            self._witness.follow(self._heartbeats.response.check_ports or ())
             links = (link for link in self._links if isinstance(link, OwnerLink))
             expired = {link for link in links if not (link.has_ticket or link.has_calls)}
             for link in expired & self._expired:
                 link.dismiss()
             self._expired = expired
 
+    def _report(self) -> PortsReport | None:
+        if self._heartbeats.response.check_ports is None:
+            return None
+        alone_s = round(lease_now_s() - self._heard_at, 2)
+        return PortsReport(alone_s, self._witness.reached(), self._witness.unreachable_s())
+
     async def close(self, *, is_killed: bool = False) -> None:
         """Close the port. An executor that a test has killed says nothing more."""
         with self._resources:
+            await self._witness.close()
             if is_killed:
                 await cancel_tasks(self._connections)
             await super().close()

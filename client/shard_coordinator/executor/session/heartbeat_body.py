@@ -17,6 +17,7 @@ from shard_coordinator.executor.session.profile import ExecutorProfile
 from shard_coordinator.executor.shards.runner import ShardRunner
 from shard_coordinator.ownership.activity import Activity
 from shard_coordinator.ownership.request_counts import for_older_leader
+from shard_coordinator.wire.ports import PortsReport
 from shard_coordinator.wire.protocol import Heartbeat, ProcessSignals
 from shard_coordinator.wire.traffic import Traffic, bounded
 
@@ -42,6 +43,7 @@ class HeartbeatBody:
         self.container: ContainerMemory | None = None
         self.wants_probe: Callable[[], bool] = bool  # asks the readiness check
         self.sends_diagnostics = False  # an older leader would reject them
+        self.ports: Callable[[], PortsReport | None] = lambda: None  # from the port for calls
         self._profile: Final = profile
         self._runner: Final = runner
         self._monitor: Final = monitor
@@ -93,6 +95,7 @@ class HeartbeatBody:
             runs_tasks=runner.runs_tasks,
             wants_probe=self.wants_probe(),
             traffic=self._read_traffic(),
+            ports=self.ports() or UNSET,
             warning=self._warnings(),
             notice=self._notices(lock),
             child_errors=runner.child_errors(_CHILD_ERRORS_MAX),

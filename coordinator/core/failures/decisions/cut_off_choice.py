@@ -5,7 +5,7 @@ It changes only the soft state. `cut_offs.py` turns the result into cordons.
 Broken pairs are covered greedily, starting with the worker in the most pairs, so one broken worker
 is blamed instead of its many peers. An earlier choice stays while it covers every pair, so that a
 restart does not swap two equal hosts. A detour through a third worker would avoid the moves, but
-would not help with two hosts.
+would not help with two hosts. A pair from `call_ports.py` needs no choice: its target is at fault.
 
 A worker returns once there has been no reason to cut it off for longer than a new leader needs to
 confirm the pairs again. The wait doubles whenever the worker is soon cut off again.
@@ -91,10 +91,16 @@ def _find_workers(namespace: NamespaceState, soft: SoftState, now: float) -> _Wo
 
 def _decide_on_links(soft: SoftState, workers: _Workers, scale: float, now: float) -> set[str]:
     """Choose and return one side of each broken pair. Cut it off once the pairs have settled."""
-    links, reported = soft.links, soft.traffic.pairs(workers.host_of)
-    links.record(frozenset(pair for pair, is_sure in reported.items() if is_sure), now)
+    soft.ports.forget_old(now)
+    links, of_ports = soft.links, soft.ports.pairs(workers.host_of)
+    reported = [*soft.traffic.pairs(workers.host_of).items(), *of_ports.items()]
+    links.record(frozenset(pair for pair, is_sure in reported if is_sure), now)
+    links.closed_ports = {target for (_, target), is_sure in of_ports.items() if is_sure}
     out_of_service = workers.host_of.keys() - workers.live_pool_of
-    chosen = cover(links.pairs, workers.host_of, closed=out_of_service, earlier=soft.cut_off)
+    uncovered = [pair for pair in links.pairs if links.closed_ports.isdisjoint(pair)]
+    chosen = cover(uncovered, workers.host_of, closed=out_of_service, earlier=soft.cut_off)
+    chosen |= links.closed_ports
+    has_doubts = not all(is_sure for _, is_sure in reported)
     new = chosen - soft.cut_off.keys()
     allowed: set[str] = set()
     if not _is_majority(chosen, workers):
@@ -102,7 +108,7 @@ def _decide_on_links(soft: SoftState, workers: _Workers, scale: float, now: floa
     links.is_too_wide = allowed != new
     if not allowed:
         links.waiting_since = None
-    elif _has_settled(links, now, scale * RESPONSE_S, has_doubts=not all(reported.values())):
+    elif _has_settled(links, now, scale * RESPONSE_S, has_doubts=has_doubts):
         links.waiting_since = None
         for name in allowed:
             soft.exclusions.exclude(Fault.CUT_OFF, name, now, scale)

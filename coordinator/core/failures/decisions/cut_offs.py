@@ -1,8 +1,8 @@
 """Cuts off the workers that send heartbeats, but cannot do their work.
 
-Such a worker cannot reach the others or its own store, or it fails its health check. The leader
-cordons it, which tells routers and later leaders. Its shards leave by ordinary handoffs, so a wrong
-choice costs moves but cannot give a shard two owners.
+Such a worker cannot be reached, cannot reach the others or its own store, or fails its health
+check. The leader cordons it, which tells routers and later leaders. Its shards leave by ordinary
+handoffs, so a wrong choice costs moves but cannot give a shard two owners.
 
 `cut_off_choice.py` chooses the workers, and `cut_off_rules.py` has what differs between the causes.
 """
@@ -37,7 +37,8 @@ def plan_cut_offs(
         soft.links.next_at, health.is_decision_due = now + DECISION_INTERVAL_S, False
         soft.verdicts.outages.discard(Signal.STORE)
         has_bad_checks = health.failing or health.never_passed
-        if soft.cut_off or soft.links.pairs or soft.traffic.has_failures or has_bad_checks:
+        has_reports = soft.traffic.has_failures or soft.ports.doubts
+        if soft.cut_off or soft.links.pairs or has_reports or has_bad_checks:
             decide_cut_offs(namespace, soft, now)
     causes = {worker: row.cause for worker, row in soft.cut_off.items()}
     name, kind, cordons = namespace.info.name, TargetKind.EXECUTOR, namespace.cordons

@@ -7,15 +7,19 @@ A late heartbeat of either worker, or one that reports a lagging event loop, sta
 again. Pairs with a silent or leaving worker do not count.
 """
 
-from dataclasses import dataclass
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass, field
 from math import inf
 from typing import Final
 
 from coordinator.core.planner.cover import Pair
 from coordinator.core.state.namespace import NamespaceState
+from coordinator.core.tracking.heartbeat import Heartbeat
 
 RESPONSE_S: Final = 2.0
 """The time that a running worker gets to respond to another, which probes it every second."""
+LATE_S: Final = 1.0
+"""A heartbeat this late, or with this much event loop lag, shows that its worker is busy."""
 
 
 @dataclass(slots=True)
@@ -54,6 +58,53 @@ class LinkFailure:
             self.is_confirmed = True
 
 
+@dataclass(slots=True)
+class Peer:
+    """A worker that reports others or is reported, and how regularly it sends heartbeats."""
+
+    incarnation: str
+    heard_at: float
+    timely_since: float
+    """All heartbeats after this time were on time."""
+    failures: dict[str, LinkFailure] = field(default_factory=dict)
+    """By the name of the worker that this one cannot reach."""
+
+    @staticmethod
+    def after(namespace: NamespaceState, heartbeat: Heartbeat, peer: Peer | None) -> Peer:
+        """Return the heartbeat's sender: `peer`, unless that is an earlier incarnation."""
+        body, at = heartbeat.body, heartbeat.received_at
+        if peer is None or peer.incarnation != body.incarnation:
+            return Peer(body.incarnation, heard_at=at, timely_since=at)
+        delay_s = at - peer.heard_at - namespace.info.policy.heartbeat_interval_s
+        lag_s = body.process.event_loop_lag_s if body.process else None
+        if max(delay_s, lag_s or 0.0) >= LATE_S:
+            peer.timely_since = at
+        peer.heard_at = at
+        return peer
+
+    def record_failures(
+        self, ages: Mapping[str, float], find: Callable[[str], Peer | None]
+    ) -> None:
+        """Record for how many seconds its newest heartbeat says that each worker has failed."""
+        self.failures = {
+            name: self._updated_failure(name, target, age_s)
+            for name, age_s in ages.items()
+            if (target := find(name)) is not None and target is not self
+        }
+
+    def _updated_failure(self, name: str, target: Peer, age_s: float) -> LinkFailure:
+        failure, began_at = self.failures.get(name), self.heard_at - age_s
+        if failure is None or not failure.is_continued_by(began_at, target.incarnation):
+            return LinkFailure(self.heard_at, began_at, target.incarnation)
+        failure.extend(
+            began_at,
+            age_s,
+            target_heard_at=target.heard_at,
+            both_timely_since=max(self.timely_since, target.timely_since),
+        )
+        return failure
+
+
 def round_scale(namespace: NamespaceState) -> float:
     """The time in which every worker probes the others and reports, in `RESPONSE_S`."""
     return max(namespace.info.policy.heartbeat_interval_s / RESPONSE_S, 1.0)
@@ -68,6 +119,8 @@ class BrokenPairs:
         """By worker, those that it cannot reach."""
         self.reporters: dict[str, list[str]] = {}
         """By worker, those that cannot reach it."""
+        self.closed_ports: set[str] = set()
+        """The workers among those whose port for calls is the one that others cannot reach."""
         self.grown_at = -inf
         """When a pair was last added."""
         self.waiting_since: float | None = None

@@ -28,7 +28,12 @@ from coordinator.core.queries.failures import (
     group_by_error,
 )
 from coordinator.core.queries.shard_health import EXAMINED_MAX, failing_keys
-from coordinator.core.queries.traffic import describe_unreachable, list_names, unreachable_hosts
+from coordinator.core.queries.traffic import (
+    describe_unreachable,
+    hosts_that_routers_miss,
+    list_names,
+    unreachable_hosts,
+)
 from coordinator.core.tracking.soft_state import SoftState
 
 STORE_FAILING_S: Final = 10.0
@@ -248,7 +253,7 @@ def _with_hosts(seen: Observation, names: Iterable[str]) -> str:
 
 
 def unreachable_workers(seen: Observation) -> Iterator[Finding]:
-    """Workers that get no response from each other."""
+    """Workers that give no response to other workers, or to routers."""
     soft = seen.soft
     hosts = unreachable_hosts(seen.namespace, soft)
     causes = (CutOff.UNREACHABLE, CutOff.NO_STORE)
@@ -262,10 +267,19 @@ def unreachable_workers(seen: Observation) -> Iterator[Finding]:
         if soft.links.is_too_wide:
             message += " Requests fail, because too few workers would be left to take the shards."
             reason = "too_wide"
-        yield Finding(message, reason)
+        yield Finding(message, "closed_port" if soft.links.closed_ports else reason)
     elif cut_off:
         message = f"Cut-off workers return once no fault is reported for a while: {cut_off}."
         yield Finding(message, "returning", Severity.INFO)
+    if hosts := hosts_that_routers_miss(seen.namespace, soft, seen.now, is_closed_to_all=True):
+        message = (
+            f"{describe_unreachable(hosts, 'Routers')} Their calls fail, and no other machine is"
+            " known to get through. The shards stay, because too few executors can confirm it."
+        )
+        yield Finding(message, "closed_port", Severity.WARNING)
+    if hosts := hosts_that_routers_miss(seen.namespace, soft, seen.now, is_closed_to_all=False):
+        message = f"{describe_unreachable(hosts, 'Routers')} The fault may be these routers' own."
+        yield Finding(message, "some_routers", Severity.NOTICE)
 
 
 def failing_stores(seen: Observation) -> Iterator[Finding]:

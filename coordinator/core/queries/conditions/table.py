@@ -49,6 +49,11 @@ CONDITIONS: Final = (
             " the routes. Workers return by themselves after the repair.",
             "too_wide": "Allow TCP connections between all workers: check firewalls, routes and"
             " the addresses that the workers advertise.",
+            "closed_port": "Let routers connect to these ports for calls: check the firewalls, and"
+            " SHARDCTL_PEER_HOST, SHARDCTL_PEER_PORT, SHARDCTL_ADVERTISE_HOST and"
+            " SHARDCTL_ADVERTISE_PORT of those executors. Restart any whose address has changed.",
+            "some_routers": "Check the firewalls and routes of these routers. If they are outside"
+            " the executors' network, set SHARDCTL_ADVERTISE_HOST on the executors.",
             "returning": "No action is needed.",
         },
     ),
