@@ -75,7 +75,8 @@ class Scene:
 
 def _is_stop_possible(scene):
     if scene.stop.name == "state fails":
-        return scene.setup.has_generator and scene.changes_state
+        # A plain generator has no task that could fail.
+        return scene.setup.has_generator and not scene.setup.is_plain and scene.changes_state
     return scene.stop.name != "sender moves" or scene.program.is_called_by_a_shard
 
 
