@@ -104,13 +104,13 @@ async def test_only_server_errors_fail_and_only_plain_responses_have_a_latency(w
 async def test_a_hung_request_is_slow_and_those_behind_it_fail_but_no_poll_or_stream(workers):
     app, may_end = FastAPI(), workers.slow_requests_may_end
 
-    @app.get("/{key}/wait")
-    @app.get("/{key}/poll")
-    async def wait(key: str):
+    @app.get("/{_key}/wait")
+    @app.get("/{_key}/poll")
+    async def wait(_key: str):
         await may_end.wait()
 
-    @app.get("/{key}/stream")
-    async def stream(key: str):
+    @app.get("/{_key}/stream")
+    async def stream(_key: str):
         async def parts():
             yield b"a"
             await may_end.wait()
