@@ -89,6 +89,7 @@ nav:
       - docs/workers/tracing.md
       - docs/workers/transport.md
       - docs/workers/state.md
+      - docs/workers/once.md
       - docs/workers/wakes.md
       - docs/workers/load.md
       - docs/workers/running-work.md

@@ -14,6 +14,7 @@ from shard_coordinator.executor.jobs.job_calls import JobCalls
 from shard_coordinator.executor.runs.state import OpenState, StateGenerator, generator_opener
 from shard_coordinator.executor.runs.tasks import ShardTask, TaskInputs
 from shard_coordinator.executor.state_file import FileMarks
+from shard_coordinator.ownership.messages import once_store_of
 from shard_coordinator.ownership.participants import StoreRequest
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.ownership.work import note_step, refusal
@@ -56,8 +57,16 @@ class StateStore[T](Protocol):
 class ShardStates[T]:
     """The open states of one executor's shards."""
 
-    def __init__(self, state: StateStore[T] | StateGenerator[T], concurrency: int) -> None:
+    def __init__(
+        self, state: StateStore[T] | StateGenerator[T], concurrency: int, store: object = None
+    ) -> None:
+        """`store` is the one that a generator opens."""
         self._store: Final = state if isinstance(state, StateStore) else None
+        self.is_store: Final = self._store is not None
+        self.once_store: Final = once_store_of(state if store is None else store)
+        """Where the handlers with `once` run."""
+        if store is not None and (self.is_store or self.once_store is None):
+            raise TypeError("`store` must be the SqlStore that the generator in `state` opens")
         self._job_calls: Final = JobCalls(_log)
         self._open: Final[OpenState] = (
             self._job_calls.closing_after_jobs(generator_opener(state, concurrency))
@@ -148,6 +157,15 @@ class ShardStates[T]:
         if self._store is not None and (written := self._store._write_before_read(shard)):  # noqa: SLF001
             await written
 
+    def check_once(self, method: str) -> None:
+        """Raise TypeError unless a method with `once` can be served."""
+        if self.once_store is not None:
+            self.once_store.check()
+        elif self.is_store:
+            raise no_once_store(method, "`state` is a Stored with your own functions")
+        else:
+            raise no_once_store(method, "`state` is a generator; pass its store as `store`")
+
     def check_inputs(self, what: str, names: Sequence[str]) -> None:
         """Raise TypeError if a function names an input that this state lacks."""
         if "stored" in names and self._store is None:
@@ -160,3 +178,11 @@ class ShardStates[T]:
             return
         async with self._store._use_for_job(shard) as stored:  # noqa: SLF001 - as above
             yield {"state": stored.value, "stored": stored}
+
+
+def no_once_store(method: str, cause: str) -> TypeError:
+    """Return the error for a method with `once` that an executor cannot serve."""
+    return TypeError(
+        f"{method!r} has `once=True`, which needs a SqlStore that saves a call's ID in the same"
+        f" commit as its change, but {cause}"
+    )

@@ -25,6 +25,7 @@ from shard_coordinator.values.codec import VALUE_BYTES_MAX
 OLD_PROTOCOL: Final = "shard-calls/1"
 CALLS_PROTOCOLS: Final = ("shard-calls/2", OLD_PROTOCOL)  # for ALPN, the preferred one first
 STREAM_SUFFIX: Final = "\n"  # no method has it, because it is not printable
+OWN_ID: Final = b"\xff"  # begins an ID that a router has made, and no text in UTF-8
 FLUSH_BYTES: Final = 64 << 10  # a longer message gains nothing from sharing a write
 FRAME_BYTES: Final = 128  # counted for each frame beside its value
 BATCH_BYTES_MAX: Final = VALUE_BYTES_MAX + (4 << 20)
@@ -45,6 +46,7 @@ class Ask(Struct, array_like=True, tag=0, gc=False, omit_defaults=True):
     outline: int = 0  # see `values.dropped_fields`; 0.21.0 sends none
     metadata: bytes = b""  # see `call_texts`; 0.21.0 ignores both
     trace: bytes = b""
+    id: bytes | None = None  # with `once`: the program's text, or `OWN_ID` and random bytes
 
 
 class Drop(Struct, array_like=True, tag=1, gc=False):
@@ -90,6 +92,10 @@ class Outcome(enum.IntEnum):
     BAD_REQUEST = 9
     NO_STATE = 10
     GOODBYE = 11  # for all calls without an answer; the owner reads no further ones
+    # Only for a call with an `id`. It has not begun.
+    NOT_ONCE = 12  # the owner keeps no receipts for its method
+    OTHER_REQUEST = 13  # an earlier call has had that ID
+    ERASED = 14  # it is a repeat, and its answer was deleted with its key
     # Only for streams.
     OPENED = 20  # with the size of the items that may be unread; more answers follow
     ITEM = 21  # with its value; more answers follow

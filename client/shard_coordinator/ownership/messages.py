@@ -52,7 +52,7 @@ class CallReceipt(NamedTuple):
     """What is kept of a call with an ID."""
 
     method: str
-    call_id: str
+    call_id: str  # a digest
     body: bytes
     keep_s: float
 
@@ -100,8 +100,8 @@ class Inbox(Protocol):
     def messages(self) -> Sequence[Message]:
         """In the order in which they must run."""
 
-    async def request_of(self, message: Message, method: Any) -> object:
-        """Decode the message. Raises ValueError unless the method's type can hold all of it."""
+    async def request_of(self, message: Message, method: Any) -> bytes | None:
+        """Return it as a call has it, or None if it is gone. Raises if the type lacks a part."""
 
     def close(self) -> None:
         """Keep the handlers that are still running from committing."""
@@ -113,6 +113,10 @@ class Change(Protocol):
     @property
     def stored(self) -> Any:
         """The key's `StoredValue`."""
+
+    @property
+    def shared_value(self) -> Any:
+        """The value of which the handler gets a copy."""
 
     async def look_up(self, methods: Sequence[str], call_id: str) -> bytes | None:
         """Wait for other calls with this ID, and return its saved receipt. Empty if erased."""
@@ -133,6 +137,9 @@ class Change(Protocol):
 
 class OnceStore(Protocol):
     """What the methods with `once` need of a store."""
+
+    def check(self) -> None:
+        """Raise TypeError unless it can protect messages and answers as it protects values."""
 
     def attach(
         self, participants: Participants, namespace: str, notify: Callable[[Iterable[str]], object]

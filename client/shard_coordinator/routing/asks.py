@@ -2,7 +2,8 @@
 
 A call is either in a link, or a task finds its owner with `Attempts`. It leaves a link for another
 attempt only if it was never written, or its owner has rejected it. So no handler runs twice, and a
-call that is given up may have begun only if it is in a link and was written.
+call that is given up may have begun only if it is in a link and was written. Only a call with an ID
+is also repeated after that; see `repeats.py`.
 
 The usual call needs no task and no timer of its own: its owner is known, and its link is open.
 """
@@ -34,6 +35,7 @@ from shard_coordinator.routing.interceptors import CallerInterceptors, CallerSco
 from shard_coordinator.routing.lanes import Lane, has_room, send_more
 from shard_coordinator.routing.methods import Method, codecs_of, read_answer
 from shard_coordinator.routing.port_reports import PortReports
+from shard_coordinator.routing.repeats import OLD_OWNER, Repeats, id_for
 from shard_coordinator.routing.stream_channels import StreamChannel
 from shard_coordinator.routing.table import Owner
 from shard_coordinator.values.codec import ValueCodec
@@ -66,6 +68,7 @@ class _Group:
     timeout_s: float
     deadline: float
     caller: Caller | None
+    call_id: bytes | None = None
     calls: list[_Call] = field(default_factory=list)
     open_count: int = 0
     open_bytes: int = 0
@@ -91,16 +94,21 @@ class _Call:
     link: CallLink | None = None
     lane: Lane | None = None
     is_sent: bool = False
+    is_given_up: bool = False
     attempts: Attempts | None = None
     rejection: errors.Misdirected | None = None  # the last one, from `owner`
     search: asyncio.Task[None] | None = None
     stream: StreamChannel | None = None  # that it opens
     scope: CallerScope | None = None  # until its interceptors have ended
+    repeats: Repeats | None = None
     outcome: Answer | _Returned | Exception | None = None
 
     def enter(self, link: CallLink, owner: Owner, left_s: float, *, may_flush: bool) -> None:
         """Put the call into an open link."""
         self.link, self.owner = link, owner
+        if link.is_old and self.frame.id is not None:  # that owner would ignore the ID
+            self.answer(OLD_OWNER)
+            return
         self.frame.left_s, self.frame.may_be_arriving = left_s, owner.moving_to is None
         if (caller := self.group.caller) is not None:
             self.frame.chain = caller.rank_of_call()
@@ -115,6 +123,10 @@ class _Call:
 
     def answer(self, answer: Answer | _Returned | Exception) -> None:
         """Set the outcome of a call that is in no link any more."""
+        if self.frame.id is not None and not isinstance(answer, _Returned):
+            if (last := self._repeat_after(answer)) is None:
+                return
+            answer = last
         group, self.link, self.outcome = self.group, None, answer
         group.open_count -= 1
         group.open_bytes -= len(self.frame.value)
@@ -134,6 +146,16 @@ class _Call:
             scope, self.scope = self.scope, None
             self.stream.attach(self.link, self.frame, scope, answer)
             self.answer(_Returned(None))
+
+    def _repeat_after(self, answer: Answer | Exception) -> Answer | Exception | None:
+        """Return None if a call with an ID is sent again, and else its outcome."""
+        if isinstance(answer, Answer) and not answer.outcome:
+            return answer
+        repeats = self.repeats = self.repeats or Repeats()
+        pause_s = repeats.pause_after(answer, self.frame)
+        if pause_s is not None and self.group.asker.repeat(self, pause_s):
+            return None
+        return repeats.outcome(answer)
 
     def _end_scope(self, scope: CallerScope) -> None:
         """The interceptors end with their own call, and not with the last one of a batch."""
@@ -161,6 +183,7 @@ class _Call:
         """End the call with the error that says whether it may have begun."""
         if self.outcome is not None:
             return
+        self.is_given_up = True
         if self.search is not None:
             self.search.cancel()
         if self.link is not None:
@@ -243,9 +266,16 @@ class Asker:
         self._ticks: Final = asyncio.create_task(self._tick())
         self._reports: Final = asyncio.create_task(reports.run(self._links, router.executors))
 
-    async def ask(self, key: Key, method: Method[Any, Any], request: Any, timeout_s: float) -> Any:
+    async def ask(
+        self,
+        key: Key,
+        method: Method[Any, Any],
+        request: Any,
+        timeout_s: float,
+        call_id: Key | None,
+    ) -> Any:
         """See `Router.ask`."""
-        group = self._begin_group(method, timeout_s)
+        group = self._begin_group(method, timeout_s, call_id)
         try:
             call = self._begin(group, key, request, timeout_s, may_flush=True)
             if group.open_count:
@@ -264,7 +294,7 @@ class Asker:
         timeout_s: float,
     ) -> None:
         """Return once an owner has begun the stream. Raises the errors of `ask`."""
-        group = self._begin_group(method, timeout_s)
+        group = self._begin_group(method, timeout_s, None)
         try:
             call = self._begin(group, key, request, timeout_s, may_flush=False)
             call.stream, call.frame.method = stream, method.name + STREAM_SUFFIX
@@ -274,13 +304,13 @@ class Asker:
         call.result()
 
     async def ask_many[K: Key, Q, R](
-        self, requests: Mapping[K, Q], method: Method[Q, R], timeout_s: float
+        self, requests: Mapping[K, Q], method: Method[Q, R], timeout_s: float, call_id: Key | None
     ) -> AskResults[K, R]:
         """See `Router.ask_many`."""
         if not isinstance(requests, Mapping):
             raise TypeError(f"expected a request for each key, got {type(requests).__name__}")
         results, calls, left_s = AskResults[K, R](), dict[K, _Call](), timeout_s
-        group = self._begin_group(method, timeout_s)
+        group = self._begin_group(method, timeout_s, call_id)
 
         def begin(key: K, request: Q, lane: Lane | None) -> None:
             try:
@@ -326,14 +356,20 @@ class Asker:
             group.wakes_at, group.waiter = open_count, self._loop.create_future()
             await group.waiter
 
-    def _begin_group(self, method: Method[Any, Any], timeout_s: float) -> _Group:
+    def _begin_group(
+        self, method: Method[Any, Any], timeout_s: float, call_id: Key | None
+    ) -> _Group:
         requests = codecs_of(method)[0]  # raises before the handler runs, instead of after
         if not timeout_s > 0:
             raise ValueError(f"timeout_s must be positive, got {timeout_s!r}")
         if asyncio.get_running_loop() is not self._loop:
             raise RuntimeError("use a router only on the event loop that has entered it")
         caller = Caller(around) if (around := open_work()) else None
-        group = _Group(self, method, requests, timeout_s, self._clock() + timeout_s, caller)
+        frame_id = None
+        if call_id is not None or method.once:  # no repeat may outlast its receipt
+            frame_id, timeout_s = id_for(method, call_id), min(timeout_s, method.remember_s / 2)
+        deadline = self._clock() + timeout_s
+        group = _Group(self, method, requests, timeout_s, deadline, caller, frame_id)
         self._groups[group] = None
         if group.deadline < self._alarm_at:
             self._alarm_at = group.deadline
@@ -366,6 +402,7 @@ class Asker:
             raise ValueError(f"the key {key[:64]!r}... is too long")
         value = group.requests.encode(request)
         frame = Ask(0, group.method.name, key, value, 0.0, True, None, group.requests.outline)
+        frame.id = group.call_id
         call = _Call(group, key, frame)
         if self._interceptors.are_used:
             scope = call.scope = self._interceptors.begin(key, group.method, request)
@@ -383,8 +420,22 @@ class Asker:
             call.enter(link, owner, float(left_s), may_flush=may_flush)
         return call
 
+    def repeat(self, call: _Call, pause_s: float) -> bool:
+        """Send a call with an ID again after the pause. Return False if no time is left."""
+        if call.is_given_up or self._clock() + pause_s >= call.group.deadline:
+            return False
+        call.link, call.is_sent, call.rejection, call.attempts = None, False, None, None
+        call.search = self._loop.create_task(
+            self._pause(call, pause_s), context=self._context.copy()
+        )
+        return True
+
+    async def _pause(self, call: _Call, pause_s: float) -> None:
+        await asyncio.sleep(pause_s)
+        self.find_owner(call)
+
     def find_owner(self, call: _Call) -> None:
-        """Send a call that has certainly not begun, as soon as an owner can take it."""
+        """Send a call that may be sent again, as soon as an owner can take it."""
         if call.attempts is None:
             left_s = call.group.deadline - self._clock()
             call.attempts = Attempts(self._routes, call.key, max(0.0, round(left_s, 3)))

@@ -61,7 +61,7 @@ class CallLink(BaseLink):
         super().__init__()
         self.channels = {}
         self._wire: Final = wire
-        self._is_old: Final = wire.protocol == frames.OLD_PROTOCOL
+        self.is_old: Final = wire.protocol == frames.OLD_PROTOCOL
         self._keys: Final = keys
         self._queue: Final[deque[int]] = deque()
         self._notes: list[frames.CallerFrame] = []  # the frames that are not calls
@@ -143,7 +143,7 @@ class CallLink(BaseLink):
             while queue and size < frames.FLUSH_BYTES:
                 if (call := calls.get(queue.popleft())) is not None:
                     call.is_sent = True
-                    frame = _for_old_owner(call.frame) if self._is_old else call.frame
+                    frame = _for_old_owner(call.frame) if self.is_old else call.frame
                     batch.append(frame)
                     size += frames.FRAME_BYTES + len(frame.value)
                     if frame.metadata or frame.trace:

@@ -1,6 +1,6 @@
 """`Method`, which names a call and its types, and turns an owner's answer into a value or error."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property
 from types import GenericAlias
 from typing import TYPE_CHECKING, Any, Final
@@ -13,6 +13,8 @@ from shard_coordinator.values.codec import ValueCodec
 from shard_coordinator.values.errors import rebuild_error
 
 _NAME_CHARS_MAX: Final = 64
+_REMEMBER_MIN_S: Final = 3600.0
+_REMEMBER_MAX_S: Final = 30 * 366 * 86_400.0
 _ERRORS: Final[Mapping[int, tuple[type[errors.ShardCoordinatorError], str]]] = {
     Outcome.FAILED: (errors.CallFailed, "handler_failed"),
     Outcome.NOT_SAVED: (errors.CallFailed, "not_saved"),
@@ -21,6 +23,9 @@ _ERRORS: Final[Mapping[int, tuple[type[errors.ShardCoordinatorError], str]]] = {
     Outcome.BAD_REQUEST: (errors.CallRefused, "bad_request"),
     Outcome.INTERRUPTED: (errors.StreamInterrupted, "interrupted"),
     Outcome.NO_STATE: (errors.Unavailable, "state_unavailable"),
+    Outcome.NOT_ONCE: (errors.CallRefused, "not_once"),
+    Outcome.OTHER_REQUEST: (errors.CallRefused, "other_request"),
+    Outcome.ERASED: (errors.CallFailed, "answer_deleted"),
 }
 
 
@@ -47,23 +52,43 @@ class Method[Request, Response]:
             names it. Pydantic's errors lose their inputs. Any other exception becomes `CallFailed`.
         read_only: The answer does not wait for a save of the handler's own changes. Like the
             response to a GET, it still shows no change for whose save another call waits.
+        once: The handler runs as a transaction, which also saves the call's ID and answer, of at
+            most 1 MiB. A repeat gets that answer, so the router repeats the call until it knows the
+            outcome. The handler can run again if its change was not saved. It needs a `SqlStore`.
+        remember_s: With `once`, for how long the owner keeps a program's `id` at least, from an
+            hour to 30 years. Defaults to a day. A later repeat counts as a new call.
+        former_names: Its handler also gets the calls and waiting messages that have these names,
+            and their IDs count as its own.
 
     """
 
     _types: tuple[Any, ...] = ()
 
     def __init__(
-        self, name: str, *, raises: tuple[type[Exception], ...] = (), read_only: bool = False
+        self,
+        name: str,
+        *,
+        raises: tuple[type[Exception], ...] = (),
+        read_only: bool = False,
+        once: bool = False,
+        remember_s: float = 86_400.0,
+        former_names: Sequence[str] = (),
     ) -> None:
-        if not (isinstance(name, str) and 0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
-            raise ValueError(
-                f"a method's name must have 1 to {_NAME_CHARS_MAX} printable characters,"
-                f" got {name!r:.100}"
-            )
+        if isinstance(former_names, str):
+            raise TypeError(f"`former_names` must be a list of names, got {former_names!r:.100}")
+        for one in (name, *former_names):
+            _check_name(one)
         _check_errors(raises)
+        if once and read_only:
+            raise ValueError("a `read_only` method has no effect, so it needs no `once`")
+        if not _REMEMBER_MIN_S <= remember_s <= _REMEMBER_MAX_S:
+            raise ValueError(f"remember_s must be from an hour to 30 years, got {remember_s!r}")
         self.name: Final = name
         self.raises: Final = tuple(raises)
         self.read_only: Final = read_only
+        self.once: Final = once
+        self.remember_s: Final = remember_s
+        self.former_names: Final = tuple(former_names)
 
     if TYPE_CHECKING:
 
@@ -97,6 +122,14 @@ class _WithTypes(GenericAlias):
         method = super().__call__(*args, **options)  # type: ignore[misc]
         method._types = self.__args__  # noqa: SLF001 - same module
         return method
+
+
+def _check_name(name: object) -> None:
+    if not (isinstance(name, str) and 0 < len(name) <= _NAME_CHARS_MAX and name.isprintable()):
+        raise ValueError(
+            f"a method's name must have 1 to {_NAME_CHARS_MAX} printable characters,"
+            f" got {name!r:.100}"
+        )
 
 
 def _check_errors(raises: object) -> None:

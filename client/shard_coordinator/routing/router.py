@@ -261,7 +261,13 @@ class Router:
             raise errors.TimedOut(f"no routing table within {timeout_s} s: {cause}") from None
 
     async def ask[Q, R](
-        self, key: Key, method: Method[Q, R], request: Q, *, timeout_s: float = CALL_TIMEOUT_S
+        self,
+        key: Key,
+        method: Method[Q, R],
+        request: Q,
+        *,
+        id: Key | None = None,  # noqa: A002 - the usual name
+        timeout_s: float = CALL_TIMEOUT_S,
     ) -> R:
         """Return what the owner's handler of the method returns; see `Executor.serve`.
 
@@ -269,15 +275,25 @@ class Router:
         `OutcomeUnknown`, it may have run, or may still run. After `CallFailed`, or an error that
         the method declares, it has begun. After any other error it has not, and never will.
         Neither `timeout_s` nor a cancellation stops a handler that has begun.
+
+        A method with `once=True` takes effect once for each key and `id`. The router repeats it
+        until `timeout_s`. After that, or after the caller's own crash, only a call with the same
+        `id` is safe. With another request, that raises `CallRefused`.
         """
-        response: R = await (self._asker or self._new_asker()).ask(key, method, request, timeout_s)
+        asker = self._asker or self._new_asker()
+        response: R = await asker.ask(key, method, request, timeout_s, id)
         return response
 
     async def ask_many[K: Key, Q, R](
-        self, requests: Mapping[K, Q], method: Method[Q, R], *, timeout_s: float = CALL_TIMEOUT_S
+        self,
+        requests: Mapping[K, Q],
+        method: Method[Q, R],
+        *,
+        id: Key | None = None,  # noqa: A002 - as above
+        timeout_s: float = CALL_TIMEOUT_S,
     ) -> AskResults[K, R]:
         """Like `ask` for each key, with its own outcome. An owner gets up to 2,000 at a time."""
-        return await (self._asker or self._new_asker()).ask_many(requests, method, timeout_s)
+        return await (self._asker or self._new_asker()).ask_many(requests, method, timeout_s, id)
 
     def stream[Q, I](
         self, key: Key, stream: Stream[Q, I], request: Q, *, timeout_s: float = CALL_TIMEOUT_S

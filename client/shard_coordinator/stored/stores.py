@@ -15,6 +15,7 @@ from shard_coordinator.codec.value_options import codec_and_default
 from shard_coordinator.errors import Misdirected
 from shard_coordinator.ownership.activity import STATE_USE
 from shard_coordinator.ownership.blocks import hold_block_if_in_stream
+from shard_coordinator.ownership.messages import once_store_of
 from shard_coordinator.ownership.participants import OpenedStore
 from shard_coordinator.ownership.shard import Shard, participants_of
 from shard_coordinator.ownership.work import note_step, refusal
@@ -35,6 +36,7 @@ from shard_coordinator.stored.functions import Change, Functions
 from shard_coordinator.stored.held_values import Held, holding
 from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.once.bodies import Bodies, Protect
+from shard_coordinator.stored.once.once_store import SqlOnceStore
 from shard_coordinator.stored.once.store_notes import StoreNotes
 from shard_coordinator.stored.reports import StoreReports, store_reports
 from shard_coordinator.stored.request_keys import request_keys, saving_held_values
@@ -536,3 +538,8 @@ class SqlStore[Value = Any](Stored[Value]):
             lambda: SqlBackend(database, table, codec, new_value, self._limits, notes=self._notes),
             limits,
         )
+
+
+@once_store_of.register(SqlStore)
+def _as_once_store(store: SqlStore[Any]) -> SqlOnceStore:
+    return SqlOnceStore(store._notes, store._open_cache, store.borrow)  # noqa: SLF001 - a method would be a public name

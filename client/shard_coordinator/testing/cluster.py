@@ -3,6 +3,7 @@
 import asyncio
 import importlib.util
 import itertools
+import math
 import random
 from collections.abc import Callable, Mapping
 from types import TracebackType
@@ -10,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final, Self, cast
 
 from shard_coordinator._support import clock
 from shard_coordinator._support.contexts import shared_context
+from shard_coordinator._support.database_time import override_database_time
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.parsing.keys import Key, key_text
 from shard_coordinator._support.tasks import shielded
@@ -19,7 +21,7 @@ from shard_coordinator.executor.jobs.scheduler import schedulers_of
 from shard_coordinator.executor.runs.callbacks import ShardCallback
 from shard_coordinator.network import transport
 from shard_coordinator.routing.router import Router
-from shard_coordinator.testing import kills
+from shard_coordinator.testing import kills, timers
 from shard_coordinator.testing.virtual_time import VirtualTime
 from shard_coordinator.testing.wakes import idle_timeout_s, is_about_to_sleep, wake_in_ms
 from shard_coordinator.testing.wire import Wire, WireTransport
@@ -124,6 +126,7 @@ class LocalCluster:
         if self._time is not None:
             if self._time.give_back():
                 clock.override_clock(None)
+                override_database_time(None)
             self._time = None
 
     async def _start(self) -> None:
@@ -134,6 +137,7 @@ class LocalCluster:
         except ImportError as error:
             raise ImportError(f"{error}. LocalCluster {_import_advice(error)}") from error
         self._clock = LoopClock(self.now)
+        override_database_time(self._clock.wall_ms)
         await self._boot()
         await self.create_namespace(
             self.namespace, shard_count=self._shard_count, policy=self._policy
@@ -153,7 +157,7 @@ class LocalCluster:
         return asyncio.get_running_loop().time() if self._time is None else self._time.now()
 
     def time(self) -> float:
-        """Return the coordinator's Unix time, which jobs and wakes follow.
+        """Return the coordinator's Unix time, which jobs, wakes and messages follow.
 
         Give it to the code under test in place of `time.time`. It includes skipped time.
         """
@@ -175,7 +179,7 @@ class LocalCluster:
 
         Unlike `advance`, it skips the time between runs, so that a week passes quickly. Leases and
         the event loop's timers do not see the skipped time. In a program with wakes, it first waits
-        for the idle shards to end, and wakes each key at its time.
+        for the idle shards to end, and wakes each key at its time. Messages run at their times too.
         """
         await self.begin()
         ends_ms, step_s = self._clock.wall_ms() + round(seconds * 1000), SETTLE_S
@@ -183,7 +187,9 @@ class LocalCluster:
         try:
             await asyncio.sleep(min(seconds, 1.0))  # new executors create their shards
             while (left_ms := ends_ms - self._clock.wall_ms()) > 0:
-                has_skipped = self._skip_idle_time(left_ms)
+                quiet_ms = await timers.quiet_until_ms(timers.couriers_of(self._executors()))
+                limit_ms = int(min(ends_ms, quiet_ms)) - self._clock.wall_ms()
+                has_skipped = limit_ms > 0 and self._skip_idle_time(limit_ms)
                 step_s = SETTLE_S if has_skipped else min(2 * step_s, 1.0, left_ms / 1000)
                 await asyncio.sleep(step_s)
         finally:
@@ -209,6 +215,19 @@ class LocalCluster:
         await self.run_jobs(max(0, at_ms - self._clock.wall_ms()) / 1000)
         await self.until(lambda: not wakes.due(at_ms, 1))
         await self.settle()
+
+    async def advance_to_timer(self) -> None:
+        """Skip to the next message of `StoredValue.send` as `run_jobs` does, and let it run.
+
+        Raises AssertionError if none waits for an executor of this cluster.
+        """
+        await self.settle()
+        couriers = timers.couriers_of(self._executors())
+        if (at_ms := await timers.next_timer_ms(couriers)) == math.inf:
+            raise AssertionError("no message waits for a running executor with `once`")
+        await self.run_jobs(max(0, at_ms - self._clock.wall_ms()) / 1000)
+        await timers.quiet_until_ms(couriers)
+        await self.until(lambda: all(courier.is_idle for courier in couriers))
 
     def _executors(self) -> list[Executor]:
         return [one for one, endpoints in simulated_executors.items() if self.url in endpoints]

@@ -63,6 +63,9 @@ class Admission:
         elif (served := self._served.get(frame.method)) is None:
             text = "its owner has no handler; deploy owners first"
             self._refuse(call, None, Outcome.UNKNOWN_METHOD, text)
+        elif frame.id is not None and not served.method.once:
+            text = "its owner's method lacks `once=True`; deploy owners first"
+            self._refuse(call, served, Outcome.NOT_ONCE, text)
         elif self.tasks and (
             overload := self._limits[served.is_stream].overload(served, frame.key)
         ):

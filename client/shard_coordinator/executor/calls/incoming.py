@@ -7,6 +7,7 @@ from typing import Any, Final, Protocol
 
 from msgspec import Struct
 
+from shard_coordinator.executor.calls.deliveries import Delivery
 from shard_coordinator.executor.calls.threads import Turn
 from shard_coordinator.link import call_frames as frames
 from shard_coordinator.link.call_frames import Ask, Outcome
@@ -37,13 +38,13 @@ class Streaming(Protocol):
 class Answering(Protocol):
     """What a call needs of the link through which it has come."""
 
-    def answer(self, number: int, outcome: Outcome, value: bytes) -> None:
+    def answer(self, number: int, outcome: Outcome, value: bytes, /) -> None:
         """Send the call's last answer."""
 
-    def send(self, number: int, outcome: Outcome, value: bytes) -> None:
+    def send(self, number: int, outcome: Outcome, value: bytes, /) -> None:
         """Send an earlier answer of a stream."""
 
-    def has_room_for(self, stream: Streaming) -> bool:
+    def has_room_for(self, stream: Streaming, /) -> bool:
         """Whether the stream may make another item. If not, it is widened when it may."""
 
 
@@ -81,6 +82,7 @@ class Incoming(Struct, eq=False):
     entered: Request | None = None  # once it has had to wait inside that
     stream: Streaming | None = None  # while it is its shard's request
     trace: Trace | None = None
+    delivery: Delivery | None = None  # if it is a message
     has_failed_save: bool = False
     keeps_raised: bool = False  # for its interceptors
     raised: Exception | None = None  # a declared error

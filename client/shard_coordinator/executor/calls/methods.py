@@ -1,6 +1,7 @@
 """The methods that an executor serves."""
 
 import inspect
+import math
 from collections.abc import AsyncIterator, Callable, Coroutine
 from typing import Any, Concatenate, Final, Protocol, overload
 
@@ -13,6 +14,8 @@ from shard_coordinator.routing.streams import Opening
 
 _SHARD_CALLS_MAX: Final = 1_000
 _SHARD_STREAMS_MAX: Final = 20_000
+MESSAGE_TIMEOUT_S: Final = 60.0
+MESSAGE_RETRY_S: Final = 86_400.0
 _INPUTS: Final = ("state", "stored")
 
 
@@ -49,6 +52,8 @@ class Served:
         shard_limit: int | None,
         *,
         while_stopping: bool = False,
+        message_timeout_s: float = MESSAGE_TIMEOUT_S,
+        message_retry_s: float = MESSAGE_RETRY_S,
     ) -> None:
         self.is_stream: Final = isinstance(method, Opening)
         if self.is_stream and while_stopping:
@@ -58,7 +63,12 @@ class Served:
         if limit is not None:
             _check_limit("max_calls", limit)
         _check_limit("max_calls_per_shard", shard_limit)
+        if not 0 < message_timeout_s < math.inf:
+            raise ValueError(f"message_timeout_s must be above 0, got {message_timeout_s!r}")
+        if not message_retry_s >= 0:
+            raise ValueError(f"message_retry_s must be at least 0, got {message_retry_s!r}")
         self.method: Final = method
+        self.names: Final = (method.name, *method.former_names)
         self.requests, self.responses = codecs_of(method)
         self.sent_name: Final = method.name + STREAM_SUFFIX * self.is_stream
         self.handler: Final = handler
@@ -68,6 +78,8 @@ class Served:
         self.limit: Final = limit
         self.shard_limit: Final = shard_limit
         self.while_stopping: Final = while_stopping
+        self.message_timeout_s: Final = message_timeout_s
+        self.message_retry_s: Final = message_retry_s
         self.count = 0
         self.counts: Final[dict[str, int]] = {}  # by shard
 

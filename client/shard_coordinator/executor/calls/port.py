@@ -4,7 +4,7 @@ import asyncio
 import contextlib
 import logging
 import os
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 
 from shard_coordinator._support.clock import lease_now_s
@@ -12,6 +12,7 @@ from shard_coordinator._support.contexts import shared_context
 from shard_coordinator._support.extras import install_advice
 from shard_coordinator._support.tasks import cancel_tasks
 from shard_coordinator.errors import TimedOut
+from shard_coordinator.executor.calls.incoming import Incoming
 from shard_coordinator.executor.calls.owner_link import NO_TICKET, OwnerLink, digests_of
 from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.executor.calls.unread import SharedMemory
@@ -35,11 +36,15 @@ class CallPort(LinkServer):
     protocols = CALLS_PROTOCOLS
     has_unix_socket = False
 
-    def __init__(self, components: Components, stages: Stages) -> None:
+    def __init__(
+        self, components: Components, stages: Stages, begin: Callable[[Incoming], object]
+    ) -> None:
+        """`begin` takes each call to `stages`."""
         super().__init__(PeerHealth(_log))
         self._components: Final = components
         self._heartbeats: Final = components.heartbeats
         self._stages: Final = stages
+        self._begin: Final = begin
         self._unread_memory: Final = SharedMemory()
         self._resources: Final = contextlib.ExitStack()
         self._expired: set[OwnerLink] = set()  # the idle links without a ticket at the last tick
@@ -135,7 +140,7 @@ class CallPort(LinkServer):
             wire,
             proof,
             self._valid_digests,
-            self._stages.begin,
+            self._begin,
             self._unread_memory,
             count_error=self._stages.counts.count_reported,
         )

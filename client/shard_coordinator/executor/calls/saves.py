@@ -26,7 +26,7 @@ class Saves:
     def stores_of(self, served: Served, shard: Shard) -> StoreRequest | None:
         """Return a call's use of the stores, or None if the executor has opened none."""
         stores, is_write = None, not served.method.read_only
-        if self._states is not None:
+        if self._states is not None and not served.method.once:  # `repeats` saves its own key
             stores = self._states.for_call(shard, is_write=is_write)
         if stores is None and (create := self._participants.new_store_request) is not None:
             stores = create(shard, is_write=is_write)
@@ -54,7 +54,7 @@ class Saves:
                 call.has_failed_save = True
                 if served.is_stream and is_of_a_stop(error):
                     raise  # its reader may resume it
-                is_unknown = isinstance(error, errors.OutcomeUnknown)
+                is_unknown = isinstance(error, errors.OutcomeUnknown) or served.method.once
                 text = f"the handler has run, but its save has not succeeded: {text_of(error)}"
                 call.fail(Outcome.UNKNOWN if is_unknown else Outcome.NOT_SAVED, text)
                 raise

@@ -13,6 +13,7 @@ from shard_coordinator.executor.calls.handlers import Handlers
 from shard_coordinator.executor.calls.incoming import Incoming, Result
 from shard_coordinator.executor.calls.intercepting import intercepted
 from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.repeats import with_repeats
 from shard_coordinator.executor.calls.saves import Saves
 from shard_coordinator.executor.calls.traces import CallTrace
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -43,7 +44,8 @@ class Stages:
         self._admission: Final = Admission(served, runner, receiver, states)
         self.counts: Final = self._admission.counts
         self._handlers: Final = Handlers(states, recorder)
-        self._handle: Final = intercepted(interceptors, self._handlers.handle)
+        handle = with_repeats(served, states, self._handlers.handle)
+        self._handle: Final = intercepted(interceptors, handle)
         self._saves: Final = Saves(states, runner.participants)
         self._failures: Final = Failures()
         self._recorder: Final = recorder
@@ -69,7 +71,7 @@ class Stages:
             self._admission.follow(call, served, task)
 
     async def _run(self, call: Incoming, served: Served) -> None:
-        """Admit, decode, intercept, handle, save and answer. An unused stage is left out."""
+        """Admit, decode, intercept, look up a repeat, handle, save and answer, as needed."""
         admission, handle = self._admission, self._handle
         try:
             shard = admission.at_once(call, served) or await admission.wait(call, served)

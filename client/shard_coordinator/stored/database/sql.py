@@ -82,7 +82,7 @@ class SqlBackend:
             has_default=True,
         )
         self._rows_per_update: Final = 2 if database.kind == "mysql" else 1  # as it counts them
-        self._codec: Final = codec
+        self.codec: Final = codec
         self.default: Final = default
         """Returns the value of a key that has no row."""
         self._call_s: Final = max(CONNECT_S, limits.timeout_s / 2)  # leaves time for a retry
@@ -145,11 +145,11 @@ class SqlBackend:
             value = self.default()
         else:
             try:
-                value = self._codec.decode(found.text)
+                value = self.codec.decode(found.text)
             except Exception as error:  # noqa: BLE001 - the user's validators
                 text = f"the stored value of key {key!r} cannot be read: {error}"
-                return Loaded(Unreadable(text, error), _NOT_JSON, self._codec, False, receipt)
-        codec, snapshot = self._codec.for_key(value, found.text)
+                return Loaded(Unreadable(text, error), _NOT_JSON, self.codec, False, receipt)
+        codec, snapshot = self.codec.for_key(value, found.text)
         return Loaded(value, snapshot, codec, snapshot == found.text, receipt)
 
     def compare(self, entry: Entry, loaded: Loaded) -> Comparison:

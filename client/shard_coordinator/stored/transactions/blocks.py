@@ -7,10 +7,11 @@ use, and the error of a rejected write is raised to it.
 """
 
 import contextvars
+from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from shard_coordinator._support.held_slot import release_slot
-from shard_coordinator.errors import Contended, OutcomeUnknown, TimedOut, Unavailable
+from shard_coordinator.errors import Contended, Misdirected, OutcomeUnknown, TimedOut, Unavailable
 from shard_coordinator.ownership.activity import running_job
 from shard_coordinator.ownership.work import refusal
 from shard_coordinator.stored import calls
@@ -18,9 +19,11 @@ from shard_coordinator.stored.backends import UnsavableError
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.held_values import held_uses, own_save
+from shard_coordinator.stored.notes import Note
 from shard_coordinator.stored.transactions.drafts import Draft
 from shard_coordinator.stored.transactions.edits import ConflictError
 from shard_coordinator.stored.transactions.mistakes import check_copy, check_copy_soon
+from shard_coordinator.stored.transactions.noting import Noting, sql_backend
 from shard_coordinator.stored.uses import KeyUse
 
 _SLOT_FOR_SAVE_S: Final = 1.0  # a block keeps its slot until the key's unsaved change is so old
@@ -38,11 +41,19 @@ def draft_around(entry: Entry) -> Draft | None:
     return None
 
 
-def drop_draft_around(entry: Entry) -> None:
-    """Leave a block that has deleted its key with nothing to commit."""
+def block_around(entry: Entry) -> Block | None:
+    """Return the key's open block, if the running code is inside that."""
     for block in open_blocks.get():
-        if block.entry is entry:
-            block.draft = None
+        if block.is_open_on(entry):
+            return block
+    return None
+
+
+def drop_draft_around(entry: Entry, new_entry: Entry) -> None:
+    """Leave a block that has deleted its key with no change to commit."""
+    for block in open_blocks.get():
+        if block.is_open_on(entry):
+            block.draft, block.entry_after_deletion = None, new_entry
 
 
 class Block:
@@ -53,12 +64,16 @@ class Block:
         "_copy",
         "_has_changed",
         "_has_turn",
+        "_is_abandoned",
         "_is_committed",
+        "_noting",
         "_request_use",
         "_use",
         "_was_delaying",
         "draft",
         "entry",
+        "entry_after_deletion",
+        "on_applied",
         "opener",
     )
 
@@ -68,11 +83,16 @@ class Block:
         self.entry = use.entry
         self.draft: Draft | None = None
         """Set while its changes can still be committed."""
+        self.entry_after_deletion: Entry | None = None
+        """Set until its end, if it has deleted its key at once."""
+        self.on_applied: Callable[[], object] | None = None
+        """Called once its changes are in the shared value, before their save."""
+        self._noting: Noting | None = None
         self._cache: Final = cache
         self._use: Final = use
         self._copy: Draft | None = None  # the draft, until it is dropped
         self._has_turn = self._was_delaying = False
-        self._has_changed = self._is_committed = False
+        self._has_changed = self._is_committed = self._is_abandoned = False
         self._request_use: KeyUse[Entry] | None = None
         """Set once it has its copy. It is `_use`, unless all requests share that of a generator."""
 
@@ -115,16 +135,79 @@ class Block:
         calls.keep_or_raise(self._cache, self.entry)
         if self._use.is_interrupted:  # a thread cannot be cancelled
             raise refusal(f"shard {self.entry.run.shard.key!r} is stopping")
+        if self._is_abandoned:
+            raise refusal(f"the transaction on key {self.entry.key!r} has taken too long")
+
+    def require_no_deletion(self) -> None:
+        """Raise if the key's deletion has begun, because that would leave out new notes."""
+        if self.entry.phase is Phase.DELETING:
+            raise refusal(f"key {self.entry.key!r} is being deleted", is_temporary=True)
+
+    def is_open_on(self, entry: Entry) -> bool:
+        """Whether it is a block of this key, and its code is still running."""
+        return self.entry_after_deletion is entry or (
+            self.entry is entry and self.draft is not None
+        )
+
+    @property
+    def has_notes(self) -> bool:
+        """Whether it saves more than its changes."""
+        return self._noting is not None and bool(self._noting.notes)
+
+    def noting(self) -> Noting:
+        """Return its notes, in order to add some."""
+        if self._noting is None:
+            self._noting = Noting(self._cache)
+        return self._noting
+
+    def delete_at_end(self) -> None:
+        """Go on with a default value; see `noting.py`."""
+        value = self.noting().erase()
+        self._copy_again().value = value
+
+    def start_over(self) -> None:
+        """Drop what the block has done so far."""
+        self._noting = None
+        self._copy_again()
+
+    def _copy_again(self) -> Draft:
+        self.drop_copy()
+        self.draft = self._copy = Draft(self.entry.value)
+        return self.draft
+
+    def abandon(self) -> None:
+        """Let the next block begin. This one's code keeps its copy, which is never committed."""
+        self._is_abandoned = True
+        self._release_turn()
 
     async def commit(self) -> None:
         """Make the copy's changes in the shared value, and wait for their save."""
-        if self.draft is not None:  # otherwise it has deleted its key
+        if self._noting is not None:
+            await self._commit_with_notes(self._noting)
+        elif self.draft is not None:  # otherwise it has deleted its key
             await self._apply_and_save(self.draft)
         self._is_committed = True
 
-    async def _apply_and_save(self, draft: Draft) -> None:
+    async def _commit_with_notes(self, noting: Noting) -> None:
+        await sql_backend(self._cache).notes.prepare(self.entry.run.shard.namespace)
+        if self.entry_after_deletion is not None:  # the store had no notes until this block
+            self.entry, self.entry_after_deletion = self.entry_after_deletion, None
+        self._require_live()
+        self.require_no_deletion()
+        if self.draft is not None and not noting.deletes(self.draft.value):
+            await self._apply_and_save(self.draft, noting.notes)
+            return
+        self.drop_copy()
+        self._use.has_commit = True
+        await calls.delete(self._cache, self._use, noting.notes)
+
+    async def _apply_and_save(self, draft: Draft, notes: Sequence[Note] = ()) -> None:
         entry, use = self.entry, self._use
         self._apply(draft)
+        if notes:
+            entry.with_notes().add(notes)
+        if self.on_applied is not None:
+            self.on_applied()
         use.has_commit = True
         if use.has_only_blocks:
             use.saved_after = entry.numbers.queued
@@ -189,6 +272,13 @@ class Block:
             if running_job() is None or self.entry.phase is Phase.ENDED:
                 raise
             return False
+        except Misdirected as error:
+            # A deletion that has overtaken the block commits its notes, so it must not be repeated.
+            is_overtaken = self.entry.is_deleted or self.entry.phase is Phase.DELETING
+            if not (is_overtaken and self.has_notes):
+                raise
+            if not self.entry.is_deleted:
+                raise OutcomeUnknown(f"its messages may still be saved: {error}") from error
         return True
 
     def _release_turn(self) -> None:
@@ -205,6 +295,7 @@ class Block:
     def end(self) -> None:
         """Drop the copy, and let the next block begin."""
         self.drop_copy()
+        self.entry_after_deletion = None
         if (use := self._request_use) is not None:
             use.open_blocks -= 1
             is_in_request = use.request_state is not None and self.opener is use.task

@@ -1,0 +1,230 @@
+"""Finds the keys for which messages are due, and has them delivered. Only `once` needs it.
+
+An executor learns of a due message in three ways:
+
+- Its own shard has just saved one without a delay.
+- Twice a second, it *scans* for the messages that have become due since, and keeps those for its
+  running keys. That needs neither the nodes nor a turn behind other keys' messages.
+- Each second, it *claims* some due messages that nobody has taken, and notifies their keys' owners.
+  That covers keys that do not run, and whatever a crash has interrupted.
+"""
+
+import asyncio
+import contextlib
+import logging
+from collections.abc import Awaitable, Callable, Iterable, Mapping
+from functools import partial
+from typing import Final
+
+from shard_coordinator import errors
+from shard_coordinator._support.clock import lease_now_s
+from shard_coordinator._support.log_throttle import LogThrottle
+from shard_coordinator._support.tasks import cancel_tasks
+from shard_coordinator.executor.calls.failures import text_of
+from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming
+from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.notices import NOTICE, Notices
+from shard_coordinator.executor.calls.round_queue import RoundQueue
+from shard_coordinator.executor.calls.rounds import Rounds
+from shard_coordinator.executor.shards.runner import ShardRunner
+from shard_coordinator.link.call_frames import Outcome, encode
+from shard_coordinator.ownership.messages import CLAIMS_MAX, OnceStore
+from shard_coordinator.ownership.participants import Participant
+from shard_coordinator.routing.attempts import RETRY_MAX_S
+from shard_coordinator.routing.receipts import Receiver
+from shard_coordinator.routing.router import Router
+
+_log: Final = logging.getLogger("shard_coordinator.executor")
+
+_SCAN_S: Final = 0.5
+_CLAIM_S: Final = 1.0
+_BUSY_CLAIM_S: Final = 0.25  # if the last claim had only keys that run here
+_NOTICES_S: Final = 2.0  # the longest wait for the notices of an earlier claim
+_SWEEP_S: Final = 60.0
+_SWEEP_PAUSE_S: Final = 0.02  # between two statements, for other writers
+_ROLE_CHECK_S: Final = 3.0
+_ROLE_POLL_S: Final = 0.01
+_ARRIVALS_MAX: Final = 10_000
+_LOG_S: Final = 60.0
+_NONE: Final = encode(None)
+_NEEDS_ROLE: Final = (
+    "methods with `once` need a token with the worker role, or `router_token_file`, because their"
+    " executor starts the receivers of messages"
+)
+
+
+class Courier(Participant):
+    """That of one executor."""
+
+    def __init__(
+        self,
+        store: OnceStore,
+        served: Mapping[str, Served],
+        begin: Callable[[Incoming], object],
+        *,
+        namespace: str,
+        runner: ShardRunner,
+        receiver: Receiver,
+        router: Router,
+    ) -> None:
+        self.mailbox: Final = store.attach(runner.participants, namespace, self._announce)
+        self._begin: Final = begin
+        self._lookups: Final = runner.lookups
+        self._receiver: Final = receiver
+        self._router: Final = router
+        self._rounds: Final = Rounds(store, self.mailbox, served, begin)
+        self._queue: Final = RoundQueue(self._run_round, self._answer_notice)
+        self._notices: Final = Notices(router, self.mailbox.explain)
+        self._unanswered: Final[dict[str, Incoming]] = {}  # notices, by key
+        self._arrivals: Final[set[asyncio.Task[None]]] = set()
+        self._cursor: tuple[int, str] | None = None
+        self._log_throttle: Final = LogThrottle(_LOG_S)
+        runner.participants.add(self)
+
+    # Start and end
+
+    async def start(self) -> None:
+        """Raise if the grants or the token's role are missing. An outage only delays messages."""
+        await self._router.__aenter__()
+        try:
+            await self.mailbox.prepare()
+        except PermissionError, TypeError:
+            raise
+        except Exception as error:  # noqa: BLE001 - each driver has its own classes
+            self._warn("messages_not_read", error)
+        router, ends_at = self._router, lease_now_s() + _ROLE_CHECK_S
+        while not (router.is_ready or router.last_error) and lease_now_s() < ends_at:
+            with contextlib.suppress(errors.TimedOut):
+                await router.ready(_ROLE_POLL_S)
+        if isinstance(denial := router.last_error, errors.Forbidden):
+            raise errors.Forbidden(f"{_NEEDS_ROLE}: {denial.detail}", reason=denial.reason)
+
+    def warning(self) -> str:
+        """Report a token that has lost its role, or that the start could not check."""
+        is_denied = isinstance(self._router.last_error, errors.Forbidden | errors.Unauthenticated)
+        return _NEEDS_ROLE if is_denied else ""
+
+    async def run(self) -> None:
+        """Poll until cancelled."""
+        async with asyncio.TaskGroup() as group:
+            group.create_task(self._repeat(self._scan, _SCAN_S))
+            group.create_task(self._repeat(self._claim, _CLAIM_S))
+            await asyncio.sleep(_SWEEP_S)
+            await self._repeat(self._sweep, _SWEEP_S)
+
+    async def stop(self) -> None:
+        """Release all that it has."""
+        with contextlib.closing(self.mailbox):
+            await self._queue.close()
+            await self._notices.close()
+            await cancel_tasks(list(self._arrivals))
+            await self._router.__aexit__(None, None, None)
+
+    # Polls
+
+    async def _repeat(self, poll: Callable[[], Awaitable[None]], interval_s: float) -> None:
+        while True:
+            try:
+                await poll()
+            except Exception as error:  # noqa: BLE001 - each driver has its own classes
+                self._warn("messages_not_read", error)
+            await asyncio.sleep(interval_s)
+
+    async def poll(self) -> None:
+        """For a test that has skipped time: look for due messages now."""
+        await self._scan()
+        await self._claim()
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no message is on its way here."""
+        return self._queue.is_idle and self._notices.is_idle and not self._arrivals
+
+    async def _scan(self) -> None:
+        has_more = True
+        while has_more:
+            keys, self._cursor, has_more = await self.mailbox.scan(self._cursor)
+            for key in keys:
+                if self._lookups.owned(key) is not None:
+                    self._queue.add(key, is_fresh=True)
+
+    async def _claim(self) -> None:
+        """The owners answer after a round, so the claims go no faster than the deliveries."""
+        earlier = None
+        while True:
+            keys = await self.mailbox.claim()
+            notices = self._notices.send([key for key in keys if not self._add_if_running(key)])
+            if len(keys) < CLAIMS_MAX:
+                return
+            if notices is None:
+                await asyncio.sleep(_BUSY_CLAIM_S)
+            elif earlier is not None:
+                await asyncio.wait([earlier], timeout=_NOTICES_S)
+            earlier = notices
+
+    async def _sweep(self) -> None:
+        while await self.mailbox.sweep():  # noqa: ASYNC110 - it waits for no event
+            await asyncio.sleep(_SWEEP_PAUSE_S)
+
+    # Running keys
+
+    def _announce(self, keys: Iterable[str]) -> None:
+        for key in keys:
+            if not self._add_if_running(key):
+                self._notices.send_soon(key)
+
+    def _add_if_running(self, key: str) -> bool:
+        if is_running := self._lookups.owned(key) is not None:
+            self._queue.add(key)
+        return is_running
+
+    async def _run_round(self, key: str, on_slow: Callable[[], object]) -> bool:
+        if (shard := self._lookups.owned(key)) is None:  # it is moving, or has ended
+            self._notices.send_soon(key)
+            return False
+        try:
+            return await self._rounds.run(shard, on_slow)
+        except errors.Misdirected:
+            self._notices.send_soon(key)
+        except Exception as error:  # noqa: BLE001 - the table has the messages, so they are retried
+            self._warn("messages_not_delivered", error)
+            with contextlib.suppress(Exception):
+                await self.mailbox.explain([key], text_of(error))
+        return False
+
+    # Notices from other executors
+
+    def begin(self, call: Incoming) -> None:
+        """Take a notice, and pass any other call on to its stages."""
+        if call.frame.method != NOTICE.name:
+            self._begin(call)
+        elif self._lookups.owned(call.frame.key) is not None:
+            self._take_notice(call)
+        elif call.frame.may_be_arriving and len(self._arrivals) < _ARRIVALS_MAX:
+            self._arrivals.add(task := asyncio.create_task(self._await_arrival(call.frame.key)))
+            task.add_done_callback(partial(self._end_arrival, call))
+        else:
+            call.fail(Outcome.REJECTED, NOT_HERE)
+
+    async def _await_arrival(self, key: str) -> None:
+        await self._receiver.arrival(key, lease_now_s() + RETRY_MAX_S)
+
+    def _end_arrival(self, call: Incoming, task: asyncio.Task[None]) -> None:
+        self._arrivals.discard(task)
+        if self._lookups.owned(call.frame.key) is None:
+            call.fail(Outcome.REJECTED, NOT_HERE)
+        else:
+            self._take_notice(call)
+
+    def _take_notice(self, call: Incoming) -> None:
+        self._answer_notice(call.frame.key)  # one is enough to hold back the claims
+        self._unanswered[call.frame.key] = call
+        self._queue.add(call.frame.key)
+
+    def _answer_notice(self, key: str) -> None:
+        if (call := self._unanswered.pop(key, None)) is not None:
+            call.answer(Outcome.RETURNED, _NONE)
+
+    def _warn(self, event: str, error: Exception) -> None:
+        if self._log_throttle.allows(lease_now_s(), event):
+            _log.warning("%s error=%s", event, text_of(error))
