@@ -1,5 +1,7 @@
 """An executor that nobody reaches loses its shards, and a router's own fault costs none."""
 
+import dataclasses
+
 import pytest
 
 from shard_coordinator.network import calls
@@ -155,3 +157,28 @@ async def test_nothing_is_checked_while_all_ports_respond(site):
     await site.start("a0 b0", "r")
     await site.cluster.advance(30)
     assert sorted(site.attempts) == [("r", "a0"), ("r", "b0")]
+
+
+async def test_a_router_whose_tickets_are_refused_reports_no_port(site):
+    await site.start("a0 b0", "")
+    assert not await site.failing("r", ["0"])
+    site.routers["r"]._call_keys.tickets = lambda _address: "wrong"
+    assert await site.failing("r", ["1"]) == ["1"]
+    assert (await site.cut_off_within(20), await site.holds()) == ([], [])
+
+
+async def test_a_router_rarely_reports_to_nodes_that_lack_the_route(site, monkeypatch):
+    sent, report = [], calls.report_unreachable
+
+    def to_unknown_route(*arguments):
+        call = report(*arguments)
+        sent.append(call)
+        return dataclasses.replace(call, path=f"{call.path}-unknown")
+
+    monkeypatch.setattr(calls, "report_unreachable", to_unknown_route)
+    await site.start("a0 b0", "r")
+    site.block("r", "b")
+    await site.cluster.advance(25)
+    site.blocked.clear()
+    await site.cluster.advance(5)
+    assert (len(sent), await site.failing("r")) == (1, [])
