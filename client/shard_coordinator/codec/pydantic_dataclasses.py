@@ -26,6 +26,11 @@ def is_pydantic_class(kind: Any) -> bool:
     return hasattr(kind, "__pydantic_serializer__")
 
 
+def is_model(kind: Any) -> bool:
+    """Whether this is the class of a Pydantic model."""
+    return hasattr(kind, "model_validate_json")
+
+
 @functools.lru_cache(maxsize=_CLASSES_MAX)
 def adapter_of(kind: Any) -> Any:
     """Return the `TypeAdapter`. A subclass's inherited serializer would miss its new fields."""

@@ -8,11 +8,11 @@ from msgspec import inspect as infos
 
 from shard_coordinator.codec.annotations import type_info
 from shard_coordinator.codec.parts import parts_of
+from shard_coordinator.codec.pydantic_dataclasses import is_model
 from shard_coordinator.values.constraints import check_constraints
 from shard_coordinator.values.dropped_fields import dropped_fields, outline_of, unknown_fields_rule
 from shard_coordinator.values.marks import HAS_MARKS, HEADER, KEEPS_FIELDS, Forms, encode_form
 from shard_coordinator.values.misfits import MisfitError, path_text
-from shard_coordinator.values.models import is_model
 from shard_coordinator.values.plans import Plan
 from shard_coordinator.values.reader import Reader, convert, convert_custom
 from shard_coordinator.values.writers import AS_IT_IS

@@ -8,25 +8,26 @@ import sys
 from typing import Any, Final
 
 from shard_coordinator.codec.differences import is_equal
-from shard_coordinator.codec.pydantic_dataclasses import adapter_of, is_pydantic_class
+from shard_coordinator.codec.pydantic_dataclasses import adapter_of, is_model, is_pydantic_class
 from shard_coordinator.codec.schema_nodes import Schema, definitions_in, nodes, text_at
-from shard_coordinator.values.models import is_model, validated
-from shard_coordinator.values.walks import Place, replace_parts, set_field
+from shard_coordinator.values.descriptions import SCALARS
+from shard_coordinator.values.models import validated
+from shard_coordinator.values.walks import set_field, slots_of
 
 _CLASSES_MAX: Final = 1024
 
 
 def check_constraints(value: Any) -> None:
     """Raise ValueError if a field breaks a constraint. Give each missing field its default."""
-    replace_parts(value, _check)
+    if type(value) in SCALARS or is_model(kind := value.__class__):  # Pydantic has loaded a model
+        return
+    for part in (slots_of(value) or {}).values():
+        check_constraints(part)
+    if is_pydantic_class(kind):
+        _check(value, kind)
 
 
-def _check(record: Any, _place: Place) -> Any:
-    kind = record.__class__
-    if is_model(kind):
-        return None  # Pydantic has loaded all of it
-    if not (is_pydantic_class(kind) and hasattr(kind, "__dataclass_fields__")):
-        return record
+def _check(record: Any, kind: Any) -> None:
     declared, field_info = kind.__pydantic_fields__, sys.modules["pydantic"].fields.FieldInfo
     parts = {name: getattr(record, name) for name in declared if hasattr(record, name)}
     for name, part in parts.items():
@@ -38,7 +39,6 @@ def _check(record: Any, _place: Place) -> Any:
     # Pydantic does not check a default either.
     given = {name: one for name, one in parts.items() if not is_equal(one, declared[name].default)}
     validated(kind, lambda: _validator_of(kind).validate_python(given, strict=False))
-    return record
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)

@@ -13,6 +13,7 @@ from typing import Any, Final
 import msgspec
 
 from shard_coordinator.codec.parts import attributes_of
+from shard_coordinator.codec.pydantic_dataclasses import is_model
 from shard_coordinator.values.descriptions import (
     SCALARS,
     describe,
@@ -20,7 +21,6 @@ from shard_coordinator.values.descriptions import (
     name_of,
     rebuild,
 )
-from shard_coordinator.values.models import is_model
 from shard_coordinator.values.walks import set_field
 
 _PLAIN_BYTES_MAX: Final = 64 << 10  # of one part, as in 0.21.0

@@ -32,7 +32,7 @@ class Code(enum.IntEnum):
     KEY = 102  # it is a dict's key, which could not be hashed without its type
     INPUT = 103  # it stands for a record, whose class has not yet seen it
     SUBCLASS = 104  # it is that of a subclass's instance; the detail is a `Subclass`
-    MODEL = 105  # it is Pydantic's JSON; for the detail, see `models`
+    MODEL = 105  # it is Pydantic's JSON; the detail has `model_notes`, and a `Subclass` or None
 
 
 _CODES: Final = frozenset(Code)

@@ -10,9 +10,9 @@ from msgspec import inspect as infos
 
 from shard_coordinator.codec.annotations import types_in
 from shard_coordinator.codec.parts import attributes_of
-from shard_coordinator.codec.pydantic_dataclasses import is_pydantic_class
+from shard_coordinator.codec.pydantic_dataclasses import is_model, is_pydantic_class
 from shard_coordinator.values import writers
-from shard_coordinator.values.models import ModelWriter, is_model
+from shard_coordinator.values.models import ModelWriter
 from shard_coordinator.values.reader import has_shape
 from shard_coordinator.values.records import RecordWriter, class_of
 from shard_coordinator.values.subclasses import hook_of

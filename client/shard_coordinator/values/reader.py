@@ -18,7 +18,8 @@ from shard_coordinator.codec.pydantic_dataclasses import is_pydantic_class
 from shard_coordinator.codec.typed_loads import part_types
 from shard_coordinator.values.descriptions import SCALARS
 from shard_coordinator.values.marks import Code, Mark, as_key, encode_plain, without_marks
-from shard_coordinator.values.models import read_model, validate, with_notes
+from shard_coordinator.values.model_notes import with_notes
+from shard_coordinator.values.models import read_model, validate
 from shard_coordinator.values.records import class_of
 from shard_coordinator.values.subclasses import Subclass, as_subclass, find_subclass, hook_of
 from shard_coordinator.values.walks import replace_parts, set_field
@@ -54,7 +55,7 @@ class Reader:
         value = convert(self._prepare(info, form), kind)
         if not self._subclassed:
             return value
-        return replace_parts(value, lambda part, _: self._subclassed.get(id(part), (0, part))[1])
+        return replace_parts(value, lambda part: self._subclassed.get(id(part), (0, part))[1])
 
     def _prepare(self, info: Any, form: Any) -> Any:
         """Return a copy of the form, with an instance for each record and model."""

@@ -6,7 +6,7 @@ The examples are the same in each run. `--hypothesis-profile explore` tries othe
 import asyncio
 
 import pytest
-from hypothesis import HealthCheck, event, given, settings
+from hypothesis import HealthCheck, Phase, event, given, settings
 from hypothesis import strategies as st
 
 from shard_coordinator import Method
@@ -16,7 +16,8 @@ from tests.client.values.generated import ANYTHING, KINDS
 from tests.client.values.rig import exactly
 
 SAMPLES = KINDS.flatmap(lambda kind: st.tuples(st.just(kind), kind.values))
-lenient = settings(suppress_health_check=list(HealthCheck))
+# To shrink a generated type takes minutes.
+lenient = settings(suppress_health_check=list(HealthCheck), phases=[Phase.generate])
 
 
 class CarrierError(Exception):

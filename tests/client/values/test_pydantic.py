@@ -1,6 +1,7 @@
 """Pydantic's models and dataclasses in calls."""
 
 import traceback
+from collections import Counter
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -95,6 +96,7 @@ EXACT = {
         Order(unitPrice="9.90", times=(REPEATED, datetime.now(UTC)), by_time={REPEATED: Cash()}),
     ),
     "within other types": (dict[str, list[Card | None]], {"a": [Card(note="a"), None]}),
+    "untyped parts": (Order, Order(extra={"a": [(1, {2}), Counter("a"), b"x"]})),
     "root model": (Payment, Payment(Cash())),
     "subclass": (Card, PrintableCard()),
     "validator of a dataclass": (Deposit, Deposit(1, fee=2)),
@@ -162,6 +164,11 @@ def test_a_response_of_a_subclass_sends_only_the_declared_fields(kind, value, ex
 def test_the_reader_checks_the_constraints_of_a_dataclass(kind, value, text):
     with pytest.raises(ValueError, match=text):
         carry(list[kind], [value], reader=list[Deposit])
+
+
+def test_a_response_keeps_its_untyped_values():
+    order = Order(extra={"price": Decimal(1), "at": REPEATED})
+    assert exactly(carry(Order, order, is_request=False)) == exactly(order)
 
 
 def test_a_secret_arrives_if_a_serializer_reveals_it():
