@@ -32,7 +32,7 @@ def declared_class(value):
     return kind.__base__ if kind.__name__.startswith("SubRecord") else kind
 
 
-@pytest.mark.heavy
+@pytest.mark.long
 @settings(lenient, max_examples=3 * settings().max_examples)
 @given(SAMPLES, st.booleans())
 def test_a_value_is_decoded_as_it_was_or_refused_by_its_sender(sample, is_request):
