@@ -207,6 +207,7 @@ LEADER_GAUGES: Final[Definitions] = {
         "Mean latency of an executor's median shard in about the last minute",
         _BY_EXECUTOR,
     ),
+    "executor_open_streams": ("Open streams of an executor that has any", _BY_EXECUTOR),
     "worker_keys": ("Keys in a web worker's memory", _BY_EXECUTOR),
     "worker_running_requests": (
         "Mean number of requests that hold a slot of a web worker's `max_concurrent_requests`",

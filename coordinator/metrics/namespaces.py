@@ -44,7 +44,7 @@ NAMESPACES_MAX: Final = 100
 """Namespaces with their own series (about 100 each). Bounds the cardinality in Prometheus."""
 
 EXECUTORS_MAX: Final = 1_000
-"""Executors with their own series across all namespaces. Each has up to 8, or 25 if it is a web
+"""Executors with their own series across all namespaces. Each has up to 9, or 25 if it is a web
 worker, and 4 for each method of its requests."""
 
 _MOVE_CAUSES: Final = (Cause.BALANCE, Cause.RESTART, *REQUIRED_CAUSES)
@@ -313,6 +313,8 @@ def _add_requests(families: MetricFamilies, view: LeaderView, executor: str) -> 
     labels = (view.namespace.info.name, executor)
     if report.median_shard_s is not None:
         families.add("executor_median_shard_seconds", report.median_shard_s, *labels)
+    if report.streams:
+        families.add("executor_open_streams", report.streams, *labels)
     for method, totals in sorted(report.methods.items()):
         families.add("executor_requests", totals.count, *labels, method)
         families.add("executor_request_errors", totals.errors, *labels, method)

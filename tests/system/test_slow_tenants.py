@@ -68,7 +68,9 @@ async def test_the_list_of_executors_names_all_three_until_their_repair(tmp_path
         async def shows(expected):
             await asyncio.sleep(2)
             rows = (await shardctl_at(servers.endpoints, "-n tenants executor list")).rows
-            return rows[0][-1] == "MOST-FAILING" and [*map(faults, rows[1:])] == expected
+            return (
+                rows[0][-2] == "MOST-FAILING" and [faults(row[:-1]) for row in rows[1:]] == expected
+            )
 
         await until(lambda: shows([["slow"], ["bad"], ["host"]]), 60)
         (tmp_path / "repaired").touch()

@@ -205,6 +205,7 @@ EXECUTORS: Final = TableLayout(
         *starmap(_request_column, request_tables.FIGURES.items()),
         _request_column("SLOWEST", request_tables.slowest_shard),
         _request_column("MOST-FAILING", request_tables.most_failing_shard),
+        _request_column("STREAMS", lambda figures: figures.get("streams") or None),
     ),
 )
 SHARDS: Final = TableLayout(

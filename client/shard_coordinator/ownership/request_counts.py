@@ -121,7 +121,9 @@ class RequestCounts:
         is_listed = has_room and method and method.isprintable()
         return self._methods.setdefault(method if is_listed else OTHER_METHOD, _Counts())
 
-    def report(self, running: Iterable[tuple[str, float]] = ()) -> RequestsReport | None:
+    def report(
+        self, running: Iterable[tuple[str, float]] = (), streams: int = 0
+    ) -> RequestsReport | None:
         """Describe the requests, and list only shards that are held. None before the first request.
 
         `running` has the key and the age of each long request without a response. Call this for
@@ -133,7 +135,7 @@ class RequestCounts:
             ages_s = defaultdict[str, list[float]](list)
             for key, age_s in running:
                 ages_s[key].append(age_s)
-            if not (self._methods or ages_s or self._recent):
+            if not (self._methods or ages_s or streams or self._recent):
                 return None
             self._recent = self._read_recent(now, ages_s)
             shards = len(self._newer) + len(self._older)
@@ -142,7 +144,7 @@ class RequestCounts:
             name: RequestTotals(one.count, one.errors, one.timed, round(one.total_s, 6))
             for name, one in self._methods.copy().items()
         }
-        return replace(self._recent, methods=methods)
+        return replace(self._recent, methods=methods, streams=streams)
 
     def _end_generation(self, now: float) -> None:
         if now - self._newer_since < _GENERATION_S:
@@ -185,4 +187,4 @@ def _described(counts: _Counts) -> RecentRequests:
 def for_older_leader(report: RequestsReport) -> RequestsReport:
     """Return the report without the fields that a node of 0.21.0 rejects."""
     shards = {key: replace(one, running=0) for key, one in report.shards.items()}
-    return replace(report, recent=replace(report.recent, running=0), shards=shards)
+    return replace(report, recent=replace(report.recent, running=0), shards=shards, streams=0)

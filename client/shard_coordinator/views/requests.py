@@ -34,3 +34,4 @@ class ExecutorRequestsView(RequestsView, frozen=True):
     most_failing: ShardRequestsView | None = None  #: Its shard with the most errors, if any has.
     shards: list[ShardRequestsView] = []
     """Its most failing shards, then its slowest. Only the view of a single executor has them."""
+    streams: int = 0  #: Its open streams of `Router.stream`.

@@ -32,3 +32,4 @@ class RequestsReport(Struct, frozen=True, omit_defaults=True):
     median_shard_s: float | None = None  # the median of the shards' mean durations
     shards: dict[str, RecentRequests] = {}  # the slowest and the most failing, by key
     methods: dict[str, RequestTotals] = {}
+    streams: int = 0  # that are open

@@ -37,6 +37,7 @@ def executor_requests(
     slowest, most_failing = _slowest(shards), _most_failing(shards)
     return ExecutorRequestsView(
         **_figures(report, report.recent),
+        streams=report.streams,
         slowest=next(iter(slowest), None),
         most_failing=next(iter(most_failing), None),
         shards=[*{one.key: one for one in most_failing + slowest}.values()] if lists_shards else [],

@@ -210,6 +210,7 @@ class RequestsReport(Struct, frozen=True, forbid_unknown_fields=True):
     """By key, its ten slowest shards, and the ten with the most errors."""
     methods: Annotated[dict[JobName, RequestTotals], Meta(max_length=32)] = {}
     """By method, for the metrics. Each name becomes a label, so it must not contain a key."""
+    streams: Count = 0  #: Its open streams. Send it only after `accepts_diagnostics`.
 
 
 class HealthReport(Struct, frozen=True, gc=False, forbid_unknown_fields=True):

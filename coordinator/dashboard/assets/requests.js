@@ -85,6 +85,7 @@ export function describeRequests(requests) {
   const latency = requests.mean_s !== null && `mean ${formatLatency(requests.mean_s)}, at most ${formatLatency(requests.max_s)}`;
   const failed = requests.errors ? `${formatCount(requests.errors, "error")} (${formatPercent(requests.error_ratio)})` : "no errors";
   const running = requests.running && `${formatInteger(requests.running)} still running`;
-  const figures = [`${formatNumber(requests.per_s)} per second`, failed, latency, running].filter(Boolean);
+  const streams = requests.streams && formatCount(requests.streams, "open stream");
+  const figures = [`${formatNumber(requests.per_s)} per second`, failed, latency, running, streams].filter(Boolean);
   return `${figures.join(", ")}, in the last ${formatDuration(requests.window_s)}`;
 }

@@ -175,6 +175,16 @@ async def test_a_key_with_ten_thousand_readers_takes_calls_and_moves(fleet):
     assert readers == [["one", "two"]] * 10_000
 
 
+async def test_operators_see_the_number_of_streams_and_no_latency(fleet):
+    await Rooms(fleet).add("a")
+    for key in "kkl":
+        read(fleet, key, lines, 0)
+    await asyncio.sleep(10)
+    async with fleet.cluster.operator() as operator:
+        figures = (await operator.executor("test", "a")).requests
+    assert (figures.streams, figures.running, figures.mean_s, figures.errors) == (3, 0, None, 0)
+
+
 async def test_an_item_arrives_as_exactly_as_a_response(fleet):
     times = Stream[None, dt.datetime]("times", read_only=True)
     time = dt.datetime(2026, 1, 31, 23, 30, tzinfo=zoneinfo.ZoneInfo("America/New_York"))

@@ -24,8 +24,8 @@ async def site():
 async def test_the_lists_name_the_slow_tenant_the_failing_tenant_and_the_slow_host(site):
     api, path, run = site
     title, *rows = (await run("executor list")).rows
-    assert title[-3:] == ["MEDIAN-SHARD", "SLOWEST", "MOST-FAILING"]
-    assert [row[-3:] for row in rows] == [
+    assert title[-4:] == ["MEDIAN-SHARD", "SLOWEST", "MOST-FAILING", "STREAMS"]
+    assert [row[-4:-1] for row in rows] == [
         ["2ms", "acme:800ms", "bolt:30(50.0%)"],
         ["300ms", "dyna:300ms", "-"],
         ["-", "-", "-"],

@@ -79,7 +79,8 @@ class HeartbeatBody:
         runner, waits, other = self._runner, self._runner.waits, self._other_work
         process = self._read_process(now)  # this also updates the capacity
         failing = runner.failures.report(now)
-        requests = runner.requests.report(runner.lookups.long_requests(now))
+        lookups = runner.lookups
+        requests = runner.requests.report(lookups.long_requests(now), lookups.stream_count())
         if requests is not None and not self.sends_diagnostics:
             requests = for_older_leader(requests)
         for participant in self._participants:

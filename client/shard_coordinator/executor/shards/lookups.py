@@ -124,6 +124,10 @@ class ShardLookups:
                 if is_long and (age_s := use.latency_s(now - began_at)) is not None:
                     yield shard.key, age_s
 
+    def stream_count(self) -> int:
+        """Return the number of open streams."""
+        return sum(use.is_stream for shard in self.in_use() for use in shard.activity.requests())
+
     def key_of_task(self, task: asyncio.Task[Any]) -> str | None:
         """Return the key of the shard whose run has the task. Thread-safe."""
         return next((key for key, one in self._runs.copy().items() if one.has_task(task)), None)
