@@ -1,12 +1,13 @@
 """Converts the values of one declared type to bytes and back."""
 
 import logging
+from types import UnionType
 from typing import Any, Final
 
 import msgspec
 from msgspec import inspect as infos
 
-from shard_coordinator.codec.annotations import type_info
+from shard_coordinator.codec.annotations import type_info, without_alias
 from shard_coordinator.codec.parts import parts_of
 from shard_coordinator.codec.pydantic_dataclasses import is_model
 from shard_coordinator.values.constraints import check_constraints
@@ -15,6 +16,7 @@ from shard_coordinator.values.marks import HAS_MARKS, HEADER, KEEPS_FIELDS, Form
 from shard_coordinator.values.misfits import MisfitError, path_text
 from shard_coordinator.values.plans import Plan
 from shard_coordinator.values.reader import Reader, convert, convert_custom
+from shard_coordinator.values.subclasses import SEVERAL_TYPES
 from shard_coordinator.values.writers import AS_IT_IS
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
@@ -40,9 +42,9 @@ class ValueCodec:
             self._plan: Final = Plan(self._info, is_request=is_request)
             self._decode: Final = msgspec.msgpack.Decoder(kind, dec_hook=convert_custom).decode
         except TypeError as error:
-            raise TypeError(
-                f"method {method!r}, in the type of its {self._name}: {error}"
-            ) from error
+            advice = f"; {SEVERAL_TYPES}" if isinstance(without_alias(kind), UnionType) else ""
+            where = f"method {method!r}, in the type of its {self._name}"
+            raise TypeError(f"{where}: {error}{advice}") from error
         self._writer: Final = self._plan.writer
         self._plain_kinds: Final = self._writer.plain_kinds
         self._flags: Final = KEEPS_FIELDS * self._plan.has_hooks

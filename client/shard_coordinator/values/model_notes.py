@@ -6,6 +6,7 @@ reveal what a serializer hides, or what `exclude` leaves out.
 """
 
 import contextlib
+import enum
 import sys
 from datetime import datetime, time
 from typing import Any, Final
@@ -23,7 +24,10 @@ from shard_coordinator.values.writers import UntypedWriter
 _JSON_KINDS: Final = (dict, list, str, int)
 _UNSET: Final = "unset"
 _ITEMS: Final = "items"
-_REMEDY: Final = "declare its exact type, without `exclude`; a secret needs a `field_serializer`"
+_REMEDY: Final = (
+    "declare its exact type, without `exclude`; a validator must accept its own result unchanged,"
+    " and a secret needs a `field_serializer`"
+)
 
 type _Node = tuple[Any, list[tuple[Slot, _Node]]]
 """See `replace_at`. A note is the `_guard` of a loaded part and its replacement, `_UNSET` and
@@ -41,6 +45,8 @@ class Comparison:
         """Return None if the load is exact. Raises `MisfitError`."""
         kind = type(value)
         if kind is not type(loaded) and type(loaded) in _JSON_KINDS and _has_json(value, loaded):
+            if isinstance(value, enum.Enum):  # such as a default beside `use_enum_values`
+                return (_guard(loaded), _described(value)), []
             try:
                 return (_guard(loaded), self._untyped.form(value)), []
             except MisfitError:

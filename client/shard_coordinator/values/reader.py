@@ -27,7 +27,7 @@ from shard_coordinator.values.walks import replace_parts, set_field
 _CLASSES_MAX: Final = 1024
 _BINARY: Final = (bytes, bytearray, memoryview)  # or else msgspec would take a text for Base64
 _RECORDS: Final = (infos.DataclassType, infos.StructType)
-_snapshot: Final = msgspec.msgpack.Encoder(
+_encode_parts: Final = msgspec.msgpack.Encoder(
     enc_hook=lambda part: getattr(part, "__dict__", id(part))
 ).encode
 
@@ -106,19 +106,19 @@ class Reader:
         except msgspec.ValidationError as error:
             raise ValueError(f"in a {kind.__name__}: {error}") from error
         for name, step, _ in saved_fields(kind) if sent else ():
-            if step in sent and not _looks_like(getattr(record, name, None), before[step]):
-                is_intact = _looks_like(ready[step], before[step])
+            if step in sent and _snapshot(getattr(record, name, None)) != before[step]:
+                is_intact = _snapshot(ready[step]) == before[step]
                 part = ready[step] if is_intact else self._prepare(sent[step], form[step])
                 set_field(record, name, convert(part, _annotations_of(info.cls)[name]))
         return record
 
 
-def _looks_like(part: Any, snapshot: bytes) -> bool:
-    """A hook may turn a declared text into an enum. It has done so at the sender too."""
+def _snapshot(part: Any) -> object:
+    """A hook may turn a declared text into an enum, as at the sender. That is no change here."""
     try:
-        return _snapshot(part) == snapshot
+        return _encode_parts(part)
     except TypeError, ValueError, OverflowError, RecursionError:
-        return False
+        return object()  # which equals no other snapshot
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)

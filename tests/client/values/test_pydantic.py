@@ -1,5 +1,6 @@
 """Pydantic's models and dataclasses in calls."""
 
+import enum
 import traceback
 from collections import Counter
 from dataclasses import dataclass
@@ -82,6 +83,23 @@ class Hook:
     at: datetime
 
 
+class Speed(enum.Enum):
+    SLOW = "slow"
+
+
+class Shipment(BaseModel, use_enum_values=True):
+    speed: Speed = Speed.SLOW
+    days: frozenset[datetime] = frozenset()
+
+
+@dataclass
+class Retry:
+    order: Order
+
+    def __post_init__(self):
+        self.order.extra = 2**70 + (self.order.extra or 0)
+
+
 Payment = pydantic.RootModel[Card | Cash]
 
 
@@ -97,6 +115,8 @@ EXACT = {
     ),
     "within other types": (dict[str, list[Card | None]], {"a": [Card(note="a"), None]}),
     "untyped parts": (Order, Order(extra={"a": [(1, {2}), Counter("a"), b"x"]})),
+    "enum and set": (Shipment, Shipment(days={REPEATED, datetime.now(UTC)})),
+    "hook that changes a model": (Retry, Retry(Order())),
     "root model": (Payment, Payment(Cash())),
     "subclass": (Card, PrintableCard()),
     "validator of a dataclass": (Deposit, Deposit(1, fee=2)),
@@ -169,6 +189,11 @@ def test_the_reader_checks_the_constraints_of_a_dataclass(kind, value, text):
 def test_a_response_keeps_its_untyped_values():
     order = Order(extra={"price": Decimal(1), "at": REPEATED})
     assert exactly(carry(Order, order, is_request=False)) == exactly(order)
+
+
+def test_a_union_of_models_is_refused_with_a_remedy():
+    with pytest.raises(TypeError, match="`RootModel` of a union"):
+        ValueCodec(Card | Cash, "m", is_request=True)
 
 
 def test_a_secret_arrives_if_a_serializer_reveals_it():
