@@ -2,7 +2,17 @@
 
 from dataclasses import dataclass, replace
 
-from tests.ways.programs import calls, commands, jobs, lifecycle, requests, senders, tasks, web
+from tests.ways.programs import (
+    calls,
+    commands,
+    jobs,
+    lifecycle,
+    requests,
+    senders,
+    streams,
+    tasks,
+    web,
+)
 from tests.ways.programs.base import Program
 from tests.ways.setups import (
     AT_SHARD,
@@ -69,6 +79,8 @@ WAYS = [
     *both("transaction", requests.Transaction, STORES),
     *both("serve", calls.Ask, FOR_CALLS),
     *both("serve's transaction", calls.TransactionInCall, (*STORES, HELD_STORE)),
+    Way("stream's in_use", streams.BlockInStream, (*FOR_WORK, SQL_STORE, HELD_STORE)),
+    Way("stream's transaction", streams.TransactionInStream, (STORE, HELD_STORE)),
     *both("receive", requests.Receive, FOR_ALL_WORK),
     Way("Switchboard.call", requests.BoardCall, FOR_ALL_WORK),
     plain("Switchboard.call", requests.BoardCall, FOR_WORK),
