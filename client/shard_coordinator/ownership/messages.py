@@ -100,8 +100,11 @@ class Inbox(Protocol):
     def messages(self) -> Sequence[Message]:
         """In the order in which they must run."""
 
-    async def request_of(self, message: Message, method: Any) -> bytes | None:
-        """Return it as a call has it, or None if it is gone. Raises if the type lacks a part."""
+    async def request_of(self, message: Message, method: Any) -> tuple[bytes, str] | None:
+        """Return it as a call has it, and a link to its sender's span, or None if it is gone.
+
+        Raises if the type lacks a part.
+        """
 
     def close(self) -> None:
         """Keep the handlers that are still running from committing."""

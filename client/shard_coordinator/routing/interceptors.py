@@ -37,6 +37,8 @@ class Call:
     """Up to 32 KiB of texts, which the router's interceptors fill, and the executor's read."""
     shard: _Shard | None = None
     """None at the caller."""
+    is_message: bool = False
+    """Whether it comes from `send`. It has then passed no router, and has no metadata."""
 
     def __repr__(self) -> str:
         """Error trackers upload this, and the metadata may have a token."""

@@ -155,7 +155,7 @@ def codecs_of(method: Method[Any, Any]) -> tuple[ValueCodec, ValueCodec]:
 def read_answer[R](method: Method[Any, R], key: str, answer: Answer) -> R:
     """Return the handler's value, or raise the call's error."""
     if answer.outcome:
-        raise _error_of(method, key, answer)
+        raise error_of(method, key, answer)
     try:
         response: R = method._codecs[1].decode(answer.value)  # noqa: SLF001 - as above
     except Exception as error:  # a `__post_init__` can raise anything
@@ -164,7 +164,8 @@ def read_answer[R](method: Method[Any, R], key: str, answer: Answer) -> R:
     return response
 
 
-def _error_of(method: Method[Any, Any], key: str, answer: Answer) -> Exception:
+def error_of(method: Method[Any, Any], key: str, answer: Answer) -> Exception:
+    """Return the error of an answer without a response."""
     call = f"{method.name!r} for {key!r}"
     if answer.outcome != Outcome.RAISED:
         kind, reason = _ERRORS.get(answer.outcome, (errors.OutcomeUnknown, ""))

@@ -9,7 +9,7 @@ import sentry_sdk
 from opentelemetry import baggage, context, propagate
 from opentelemetry.sdk.trace import SpanProcessor
 
-from shard_coordinator import CallFailed, Method, Stored
+from shard_coordinator import CallFailed, Method, Stored, TimedOut
 from tests.client.calls.fleet import ClosedError, Work, work
 from tests.client.calls.tracers import Spans, sentry
 
@@ -146,8 +146,8 @@ async def test_a_storm_of_crashes_sends_few_events(fleet):
 async def test_a_frequent_crash_hides_no_other_in_the_log(fleet, caplog):
     await fleet.add("a")
     await fleet.router.ask("k", work, Work())
-    for fail in ["other"] * 5 + ["exit", "declared"]:
+    for fail in ["other"] * 5 + ["timed_out", "declared"]:
         await fleet.start("k", Work(fail=fail))
     lines = [line for line in caplog.records if line.message.startswith("call_failed")]
     found = [(line.levelno, line.exc_info[0]) for line in lines]
-    assert found == [(logging.ERROR, KeyError), (logging.ERROR, RuntimeError)]
+    assert found == [(logging.ERROR, KeyError), (logging.ERROR, TimedOut)]

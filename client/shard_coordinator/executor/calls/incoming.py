@@ -2,7 +2,8 @@
 
 import asyncio
 import enum
-from collections.abc import AsyncGenerator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Callable
+from contextlib import AbstractContextManager
 from typing import Any, Final, Protocol
 
 from msgspec import Struct
@@ -57,8 +58,8 @@ class Trace(Protocol):
     def note_crash(self, error: Exception) -> None:
         """Record an error of the handler that its method does not declare."""
 
-    async def saving(self, saved: Awaitable[None]) -> None:
-        """Wait for a save inside a span."""
+    def saving(self) -> AbstractContextManager[None]:
+        """Return the span of the wait for a save."""
 
 
 class Phase(enum.Enum):

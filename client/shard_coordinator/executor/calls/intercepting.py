@@ -14,10 +14,11 @@ from shard_coordinator.executor.calls.handlers import result_of_error
 from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.calls.saves import Handle
-from shard_coordinator.link.call_frames import Outcome
+from shard_coordinator.link.call_frames import Answer, Outcome
 from shard_coordinator.link.call_texts import decode_texts
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.routing.interceptors import Call, OwnerInterceptor, unusable
+from shard_coordinator.routing.methods import error_of
 from shard_coordinator.routing.streams import declaration_of
 
 
@@ -36,9 +37,15 @@ async def _intercept(  # noqa: PLR0917 - those of a `Handle`
 ) -> Result:
     metadata = decode_texts(call.frame.metadata)
     about = Call(
-        shard.namespace, shard.key, declaration_of(served.method), call.request, metadata, shard
+        shard.namespace,
+        shard.key,
+        declaration_of(served.method),
+        call.request,
+        metadata,
+        shard,
+        call.delivery is not None,
     )
-    later = _LaterStages(call, partial(inner, call, served, shard, stored))
+    later = _LaterStages(call, served, partial(inner, call, served, shard, stored))
     try:
         await _inside(interceptors, about, later.run)
     except BaseException as error:
@@ -56,10 +63,13 @@ async def _intercept(  # noqa: PLR0917 - those of a `Handle`
 class _LaterStages:
     """Shows the outcome of the later stages to the interceptors, as a return or as an error."""
 
-    __slots__ = ("_call", "_run", "error", "result")
+    __slots__ = ("_call", "_run", "_served", "error", "result")
 
-    def __init__(self, call: Incoming, run: Callable[[], Awaitable[Result]]) -> None:
+    def __init__(
+        self, call: Incoming, served: Served, run: Callable[[], Awaitable[Result]]
+    ) -> None:
         self._call: Final = call
+        self._served: Final = served
         self._run: Final = run
         self.result: Result | None = None
         self.error: BaseException | None = None
@@ -74,8 +84,9 @@ class _LaterStages:
             raise
         if self.result[0] is Outcome.REJECTED:
             self.error = errors.TimedOut("the call was given up before its handler began")
-        else:
-            self.error = call.raised
+        elif self.result[0] is Outcome.RAISED:  # a repeat has only the first call's answer
+            answer = Answer(0, *self.result)
+            self.error = call.raised or error_of(self._served.method, call.frame.key, answer)
         if self.error is not None:
             raise self.error
 

@@ -4,6 +4,7 @@ Only an executor that serves such a method has this stage.
 """
 
 import asyncio
+import contextlib
 from collections.abc import Awaitable, Callable, Mapping
 from typing import Any, Final
 
@@ -109,7 +110,16 @@ class _Repeats:
 class _Run:
     """The transaction of one call or message."""
 
-    __slots__ = ("_call", "_change", "_is_running", "_place", "_receipt", "_result", "_served")
+    __slots__ = (
+        "_call",
+        "_change",
+        "_is_running",
+        "_place",
+        "_receipt",
+        "_result",
+        "_served",
+        "_spans",
+    )
 
     def __init__(
         self, call: Incoming, served: Served, change: Change, place: Place, receipt: Receipt | None
@@ -121,13 +131,15 @@ class _Run:
         self._receipt: Final = receipt
         self._result: Result = _GIVEN_UP
         self._is_running = False
+        self._spans: Final = contextlib.ExitStack()
 
     async def commit(self, handle: Callable[[], Awaitable[Result]]) -> Result:
         """Run the handler, and save what it has done."""
         call, conflicts_left = self._call, _CONFLICTS_MAX if self._call.delivery is None else 1
         while True:
             try:
-                await self._change.run(lambda: self._run(handle), self._note_applied)
+                with self._spans:
+                    await self._change.run(lambda: self._run(handle), self._note_applied)
             except errors.Contended:
                 conflicts_left -= 1
                 if not conflicts_left or self._result is _GIVEN_UP:  # the second is the handler's
@@ -169,6 +181,8 @@ class _Run:
 
     def _note_applied(self) -> None:
         self._place.leave()
+        if self._call.trace is not None:
+            self._spans.enter_context(self._call.trace.saving())
         if self._call.delivery is not None:
             self._call.delivery.note_applied()
 

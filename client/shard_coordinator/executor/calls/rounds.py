@@ -17,6 +17,7 @@ from shard_coordinator.executor.calls.failures import text_of
 from shard_coordinator.executor.calls.incoming import Incoming
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.link.call_frames import Ask, Outcome, encode_text
+from shard_coordinator.link.call_texts import encode_texts
 from shard_coordinator.ownership.messages import (
     INBOX_MAX,
     Failure,
@@ -27,6 +28,7 @@ from shard_coordinator.ownership.messages import (
     Setback,
 )
 from shard_coordinator.ownership.shard import Shard
+from shard_coordinator.routing.tracing.spans import LINK
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 
@@ -100,15 +102,17 @@ class Rounds:
             delivery.answer(0, Outcome.UNKNOWN_METHOD, encode_text(_NO_HANDLER))
             return delivery
         try:
-            request = await inbox.request_of(message, served.method)
+            read = await inbox.request_of(message, served.method)
         except Exception as error:  # noqa: BLE001 - the program's types and `decode`
             text = f"its receiver cannot read it: {text_of(error)}"
             delivery.answer(0, Outcome.BAD_REQUEST, encode_text(text))
             return delivery
-        if request is None:
+        if read is None:
             delivery.answer(0, Outcome.REJECTED, b"")
             return delivery
+        request, link = read
         frame = Ask(0, message.method, shard.key, request, _BEGIN_S, False, None)
+        frame.trace = encode_texts({LINK: link})
         frame.outline = served.requests.outline  # `request_of` has compared the fields
         call = Incoming(delivery, frame, delivery=delivery)
         self._begin(call)

@@ -45,11 +45,11 @@ class Saves:
             try:
                 is_success = result[0] is Outcome.RETURNED
                 saved = stores.wait(is_success=is_success, read_timeout_s=call.frame.left_s)
-                await (
-                    saved
-                    if call.trace is None or served.method.read_only
-                    else call.trace.saving(saved)
-                )
+                if call.trace is None or served.method.read_only or served.method.once:
+                    await saved
+                else:
+                    with call.trace.saving():
+                        await saved
             except Exception as error:
                 call.has_failed_save = True
                 if served.is_stream and is_of_a_stop(error):

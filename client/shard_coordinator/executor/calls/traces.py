@@ -1,6 +1,7 @@
 """The server span of a call. It includes the waits for the shard and the save."""
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from typing import Final
 
 from shard_coordinator.executor.calls.incoming import Incoming
@@ -52,7 +53,6 @@ class CallTrace:
         """Record an error of the handler that its method does not declare."""
         self._span.crash = error
 
-    async def saving(self, saved: Awaitable[None]) -> None:
-        """Wait for a save inside a span."""
-        with self._tracers.step("save"):
-            await saved
+    def saving(self) -> AbstractContextManager[None]:
+        """Return the span of the wait for a save."""
+        return self._tracers.step("save")

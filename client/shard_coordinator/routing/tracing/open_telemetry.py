@@ -1,13 +1,24 @@
 """Spans in OpenTelemetry. This module is loaded only once the program has set that up."""
 
 import contextlib
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
 
 from opentelemetry import context, propagate, trace
+from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
-from shard_coordinator.routing.tracing.spans import SYSTEM, Span
+from shard_coordinator.routing.tracing.spans import LINK, SYSTEM, Span
+
+# A link is stored, so it must not depend on the propagators that the program has a year later.
+_links: Final = TraceContextTextMapPropagator()
+
+
+def link_to_current_span() -> str:
+    """Return "" outside a span."""
+    headers: dict[str, str] = {}
+    _links.inject(headers)
+    return headers.get("traceparent", "")
 
 
 class OpenTelemetry:
@@ -21,7 +32,12 @@ class OpenTelemetry:
         return self._trace(span, trace.SpanKind.CLIENT, None)
 
     def server(self, span: Span) -> AbstractContextManager[object]:
-        """Trace a call at its owner, with its caller's baggage."""
+        """Trace a call at its owner, with its caller's baggage. A message begins a new trace."""
+        if (link := span.headers.get(LINK)) is not None:
+            sender = _links.extract({"traceparent": link}, context.Context())
+            sent = trace.get_current_span(sender).get_span_context()
+            links = [trace.Link(sent)] if sent.is_valid else []
+            return self._trace(span, trace.SpanKind.CONSUMER, context.Context(), links)
         parent = propagate.extract(span.headers, context.Context())
         return self._trace(span, trace.SpanKind.SERVER, parent)
 
@@ -31,9 +47,13 @@ class OpenTelemetry:
 
     @contextlib.contextmanager
     def _trace(
-        self, span: Span, kind: trace.SpanKind, parent: context.Context | None
+        self,
+        span: Span,
+        kind: trace.SpanKind,
+        parent: context.Context | None,
+        links: Sequence[trace.Link] = (),
     ) -> Iterator[None]:
-        started = self._tracer.start_span(span.name, parent, kind, span.attributes)
+        started = self._tracer.start_span(span.name, parent, kind, span.attributes, links)
         token = context.attach(trace.set_span_in_context(started, parent))
         try:
             if kind is trace.SpanKind.CLIENT:

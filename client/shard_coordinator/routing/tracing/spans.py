@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 SYSTEM: Final = "shard_coordinator"
+LINK: Final = "link"  # the header with which a message names the span that has sent it
 
 
 @dataclass(slots=True)

@@ -55,15 +55,33 @@ class Tracers:
         return Guarded(partial(library.step, name) for library in self.libraries)
 
 
-def _open_telemetry() -> Library | None:
+def link_to_current_span() -> str:
+    """Return what a message keeps of its sender's trace. That is no baggage, as it is stored."""
+    if "opentelemetry.trace" not in sys.modules:
+        return ""
+    try:
+        if _has_open_telemetry():
+            from shard_coordinator.routing.tracing import open_telemetry
+
+            return open_telemetry.link_to_current_span()
+    except Exception as error:  # noqa: BLE001 - as in `Tracers.find`
+        report_fault(error)
+    return ""
+
+
+def _has_open_telemetry() -> bool:
     from opentelemetry import trace
 
     if isinstance(
         trace.get_tracer_provider(), trace.ProxyTracerProvider | trace.NoOpTracerProvider
     ):
-        return None
+        return False
     disabled = os.environ.get("OTEL_PYTHON_DISABLED_INSTRUMENTATIONS", "").split(",")
-    if SYSTEM in map(str.strip, disabled):
+    return SYSTEM not in map(str.strip, disabled)
+
+
+def _open_telemetry() -> Library | None:
+    if not _has_open_telemetry():
         return None
     from shard_coordinator.routing.tracing.open_telemetry import OpenTelemetry
 

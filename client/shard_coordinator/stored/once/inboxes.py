@@ -45,7 +45,9 @@ class SqlInbox:
             self.close()
             raise
 
-    async def request_of(self, message: Message, method: Method[Any, Any]) -> bytes | None:
+    async def request_of(
+        self, message: Message, method: Method[Any, Any]
+    ) -> tuple[bytes, str] | None:
         """See `Inbox`."""
         if (body := message.body or await self._access.body(message.id)) is None:
             return None

@@ -5,6 +5,7 @@ from typing import Any, Final
 import msgspec
 
 from shard_coordinator.routing.methods import Method, codecs_of
+from shard_coordinator.routing.tracing.tracers import link_to_current_span
 from shard_coordinator.stored.once.bodies import VERSION
 from shard_coordinator.values.dropped_fields import dropped_fields
 from shard_coordinator.values.json_forms import from_json_form, to_json_form
@@ -18,6 +19,7 @@ class _Body(msgspec.Struct, omit_defaults=True):
     v: int
     request: Any  # see `values/json_forms.py`
     flags: int = 0
+    link: str = ""  # to its sender's span
 
 
 _read: Final = msgspec.json.Decoder(_Body).decode
@@ -30,11 +32,11 @@ def body_of(method: Method[Any, Any], request: object) -> bytes:
         raise ValueError(f"a message has at most {_REQUEST_BYTES_MAX} bytes, got {len(data)}")
     codec.decode(data)  # now, because it would hold back the later messages to its key
     flags, form = to_json_form(data)
-    return msgspec.json.encode(_Body(VERSION, form, flags))
+    return msgspec.json.encode(_Body(VERSION, form, flags, link_to_current_span()))
 
 
-def request_in(body: bytes, method: Method[Any, Any]) -> bytes:
-    """Return the request as a call has it. Raises unless the method's type can hold all of it.
+def request_in(body: bytes, method: Method[Any, Any]) -> tuple[bytes, str]:
+    """Return the request as a call has it, and the link. Raises unless its type can hold all of it.
 
     A call drops a field that its owner lacks, because its caller sees the answer. Nobody would see
     a refund of 500 arrive as the default of a renamed field.
@@ -47,4 +49,4 @@ def request_in(body: bytes, method: Method[Any, Any]) -> bytes:
     if codec.outline:
         for record, path in dropped_fields(Forms(data).root, request):
             raise ValueError(f"{type(record).__name__} lacks the field request{path_text(path)}")
-    return data
+    return data, read.link
