@@ -17,6 +17,7 @@ STAGES = {
         *sorted({bug.check for bug in BUGS.values()}),
         "tests/asgi/histories/test_histories.py::test_a_random_history_has_no_anomaly[sqlite-0]",
         "tests/client/whole_programs/test_plain_programs.py",
+        "tests/client/values/test_generated.py",
         "tests/consensus/storage/test_failing_writes.py",
         "tests/core/test_properties.py",
         "tests/core/test_replicas.py",
@@ -46,6 +47,7 @@ STAGES = {
     ],
     "upgrade": [
         f"-k={LAST_RELEASE}",
+        "tests/compat/test_calls.py",
         "tests/compat/test_journal_downgrade.py",
         "tests/compat/test_rolling_upgrade.py",
         "tests/compat/test_sql_store.py",

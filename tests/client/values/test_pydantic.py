@@ -48,6 +48,7 @@ class Order(BaseModel):
     extra: Any = None
     token: SecretStr | None = None
     internal: str = Field("", exclude=True)
+    hidden: Any = Field("", exclude=True)
 
 
 class Login(BaseModel):
@@ -126,6 +127,7 @@ REFUSED = {
     "constraint": (Order, changed(Order(), price=Decimal(-1)), "Order.price: .*greater than 0"),
     "untyped": (Order, Order(extra={"a": Decimal(1)}), r"request\.extra\['a'\] \(Decimal\)"),
     "excluded": (Order, Order(internal="a"), r"request\.internal"),
+    "excluded and untyped": (Order, Order(hidden=(1,)), r"request\.hidden"),
     "no JSON": (Order, Order(extra=object()), r"request\.extra"),
     "subclass": (Card, GiftCard(), "'code'"),
     "nested subclass": (Order, Order(card=GiftCard()), r"request\.card .*'code'"),

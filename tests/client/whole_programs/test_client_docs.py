@@ -22,13 +22,23 @@ import sys
 import types
 from pathlib import Path
 
+import msgspec
 import pytest
 from aiohttp import web
 from aiohttp.test_utils import TestServer
 
 import shard_coordinator
 from coordinator.demo.ports import free_ports
-from shard_coordinator import Executor, LeaseState, Owner, Router, Stored
+from shard_coordinator import (
+    CallRefused,
+    Executor,
+    LeaseState,
+    Method,
+    Owner,
+    Router,
+    SqlStore,
+    Stored,
+)
 from shard_coordinator.examples import transport
 from shard_coordinator.testing import LocalCluster
 from tests.client import cli_run
@@ -75,6 +85,7 @@ def test_every_code_block_is_tested():
         "methods",
         "owner",
         "caller",
+        "withdrawal",
         "backlog",
         "test",
         "fallback",
@@ -345,6 +356,27 @@ async def test_the_accounts_example_answers_calls_and_saves_them(tmp_path):
         second = run_block("owner", **shared, database_url=url)["executor"]
         async with second, cluster.router() as router:
             assert await router.ask("ann", shared["get_balance"], None) == 600
+
+
+async def test_the_withdrawal_example_saves_its_number_and_runs_no_dry_run(tmp_path):
+    page = run_block("withdrawal", __name__=__name__)
+    newer = page["Withdrawal"]
+    older = msgspec.defstruct("Withdrawal", [("cents", int)], forbid_unknown_fields=True)
+    method, store = Method[newer, int]("withdraw"), SqlStore(f"sqlite:///{tmp_path}/a", type=int)
+
+    async def on_withdraw_before(shard, request, stored):
+        return await page["on_withdraw"](shard, newer(request.cents), stored)
+
+    async with LocalCluster() as cluster, cluster.router() as router:
+        first, second = cluster.executor("a", state=store), cluster.executor("b", state=store)
+        first.serve(Method[older, int]("withdraw"))(on_withdraw_before)
+        second.serve(method)(page["on_withdraw"])
+        async with first:
+            assert await router.ask("ann", method, newer(10)) == -10
+            with pytest.raises(CallRefused, match="dry_run"):
+                await router.ask("ann", method, newer(60, dry_run=True))
+        async with second:
+            assert await router.ask("ann", method, newer(60, dry_run=True)) == -10
 
 
 class Service:
