@@ -1,7 +1,7 @@
 """Small, complete services built on the kit.
 
     rate_limiter   token buckets, hashed into 64 shards
-    task_lists     task queues with long polling and a fenced store
+    task_lists     task queues with long polls, which are streams
     notifications  an outbox for each of many short-lived keys, filled by typed calls
     tenant_jobs    per-tenant jobs, balanced by CPU use
     flask_counters Flask and gunicorn, with the blocking `Switchboard`; see its own command

@@ -106,19 +106,15 @@ class Frontend:
             if self._requests:
                 await asyncio.wait(self._requests, timeout=FINISH_TIMEOUT_S)
 
-    async def serve(
-        self, request: web.Request, key: str, here: Handler, *, is_poll: bool = False
-    ) -> web.Response:
+    async def serve(self, request: web.Request, key: str, here: Handler) -> web.Response:
         """Call `here` if this process owns the shard, otherwise forward to the owner.
 
-        A move waits for `here`, unless `is_poll` is set.
+        A move waits for `here`.
         """
         has_ended = asyncio.get_running_loop().create_future()
         self._requests.add(has_ended)
         try:
-            work = _return_shard if is_poll else here
-            result = await self._route(request, key, work)
-            return await here(result) if isinstance(result, Shard) else result
+            return await self._route(request, key, here)
         except (Unavailable, Misdirected) as error:
             if isinstance(error, Misdirected) and is_forwarded(request):
                 return web.Response(status=MISDIRECTED, text=str(error))
@@ -127,12 +123,7 @@ class Frontend:
             self._requests.remove(has_ended)
             has_ended.set_result(None)
 
-    async def _route(
-        self,
-        request: web.Request,
-        key: str,
-        work: Callable[[Shard], Awaitable[web.Response | Shard]],
-    ) -> web.Response | Shard:
+    async def _route(self, request: web.Request, key: str, work: Handler) -> web.Response:
         if (switchboard := self._switchboard) is None:
             raise Misdirected(f"{self._name} is starting or exiting")
         if is_forwarded(request):
@@ -155,10 +146,6 @@ class Frontend:
 def is_forwarded(request: web.Request) -> bool:
     """Whether another process has sent the request, which is then never forwarded again."""
     return MEANT_FOR in request.headers
-
-
-async def _return_shard(shard: Shard) -> Shard:
-    return shard
 
 
 async def until_signalled(executor: Executor, address: str) -> None:

@@ -4,181 +4,131 @@
     curl -X POST http://127.0.0.1:8001/lists/mail -d 'send this'
     curl http://127.0.0.1:8001/lists/mail
 
-A list's owner matches tasks with waiting workers in memory, and reads the shared SQLite store only
-when it acquires the list. The store is fenced, so a paused former owner cannot hand out a task that
-the new owner also hands out.
+Any process takes a request for any list. A poll is a stream, and its task stays in the list until
+the response has been written. So a drain hands out each task once, and a crash can only repeat one.
 """
 
 import asyncio
-import sqlite3
-import time
+import contextlib
 from collections.abc import AsyncGenerator
-from pathlib import Path
+from dataclasses import dataclass, field
 from typing import Final
 
 from aiohttp import web
 
-from shard_coordinator import Executor, FencedOut, Operator, Router, Shard
-from shard_coordinator.examples.frontend import (
-    FINISH_TIMEOUT_S,
-    Arguments,
-    Frontend,
-    Handler,
-    is_forwarded,
-    main,
-    serving,
-    until_signalled,
+from shard_coordinator import (
+    Executor,
+    Method,
+    Operator,
+    OutcomeUnknown,
+    Router,
+    Shard,
+    SqlStore,
+    Stream,
+    Unavailable,
 )
-from shard_coordinator.fencing import SqlFence
+from shard_coordinator.examples.frontend import Arguments, main, serving, until_signalled
+from shard_coordinator.stored import StoredValue
 
 NAMESPACE: Final = "lists"
 WAIT_S: Final = 20.0
 """The long-poll timeout for workers."""
-OWNER_WAIT_S: Final = 5.0
-"""A poll asks the owner again after this long, so that an exiting forwarder can wait for it."""
-MOVING_WAIT_S: Final = 0.1
-"""The same for a list that is about to move."""
 TASKS_MAX: Final = 10_000
 """The maximum length of one list."""
 
-_SCHEMA: Final = """
-CREATE TABLE IF NOT EXISTS tasks (number INTEGER PRIMARY KEY, list TEXT, task TEXT);
-CREATE INDEX IF NOT EXISTS tasks_of_list ON tasks (list, number);
-"""
+add: Final = Method[str, None]("add", raises=(OverflowError,))
+take: Final = Stream[int, str]("take", resume=lambda wanted, _task: wanted - 1)
 
 
-class Store:
-    """Stores tasks in SQLite. Each method is one fenced transaction.
+@dataclass(slots=True)
+class TaskList:
+    """The state of one shard."""
 
-    The calls are short enough for the event loop. Use threads for a store on the network.
-    """
+    saved: StoredValue[list[str]]
+    free: asyncio.Queue[str] = field(default_factory=asyncio.Queue)
+    """The tasks that are not on their way to a worker."""
 
-    def __init__(self, folder: Path) -> None:
-        self._fence: Final = SqlFence()
-        self._database: Final = sqlite3.connect(folder / "tasks.sqlite", timeout=10.0)
-        self._database.executescript(_SCHEMA)
-        self._database.execute(self._fence.schema)
-        self._database.commit()
 
-    def load(self, shard: Shard) -> list[tuple[int, str]]:
-        """Fence out former owners and return the list's tasks, oldest first."""
-        with self._database as database:
-            self._fence.admit(database.cursor(), shard)
-            return database.execute(
-                "SELECT number, task FROM tasks WHERE list = ? ORDER BY number", (shard.key,)
-            ).fetchall()
+async def on_add(_shard: Shard, task: str, state: TaskList) -> None:
+    """Add a task, at the list's owner."""
+    if len(state.saved.value) >= TASKS_MAX:
+        raise OverflowError(f"the list is full: {TASKS_MAX} tasks")
+    state.saved.value.append(task)
+    state.free.put_nowait(task)
 
-    def add(self, shard: Shard, task: str) -> int:
-        """Store a task and return its number."""
-        with self._database as database:
-            self._fence.admit(database.cursor(), shard)
-            cursor = database.execute(
-                "INSERT INTO tasks (list, task) VALUES (?, ?)", (shard.key, task)
-            )
-            return cursor.lastrowid or 0
 
-    def remove(self, shard: Shard, number: int) -> None:
-        """Delete a task before it is handed out."""
-        with self._database as database:
-            self._fence.admit(database.cursor(), shard)
-            database.execute("DELETE FROM tasks WHERE number = ?", (number,))
+async def on_take(shard: Shard, wanted: int, state: TaskList) -> AsyncGenerator[str]:
+    """Hand out so many tasks, at the list's owner. No move waits for a poll without a task."""
+    for _ in range(wanted):
+        try:
+            task = await asyncio.wait_for(state.free.get(), WAIT_S)
+        except TimeoutError:
+            return
+        try:
+            with shard.in_use():
+                yield task  # returns once the reader asks for more
+                state.saved.value.remove(task)
+        except BaseException:
+            state.free.put_nowait(task)
+            raise
 
 
 class TaskLists:
     """One process of the service."""
 
-    def __init__(self, name: str, folder: Path) -> None:
-        self._frontend: Final = Frontend(name)
-        self._store: Final = Store(folder)
-        self._lists: Final[dict[Shard, asyncio.PriorityQueue[tuple[int, str]]]] = {}
+    def __init__(self, options: Arguments) -> None:
+        self._options: Final = options
+        self._router: Final = Router(options.endpoints, namespace=NAMESPACE)
+        self._store: Final = SqlStore(str(options.folder / "lists.sqlite"), type=list[str])
 
-    async def run_list(self, shard: Shard) -> AsyncGenerator[None]:
-        """Load a list and serve it. Each change is stored at once, so the stop saves nothing."""
-        tasks = self._lists[shard] = asyncio.PriorityQueue()
-        for row in self._store.load(shard):
-            tasks.put_nowait(row)
-        yield
-        del self._lists[shard]
+    async def open_list(self, shard: Shard) -> AsyncGenerator[TaskList]:
+        """Load a list. The store saves its changes."""
+        async with self._store.open(shard), self._store.use(shard) as saved:
+            state = TaskList(saved)
+            for task in saved.value:
+                state.free.put_nowait(task)
+            yield state
 
-    async def add(self, request: web.Request) -> web.Response:
+    async def post(self, request: web.Request) -> web.Response:
         """POST /lists/LIST with the task as body."""
-        task = await request.text()
+        try:
+            await self._router.ask(request.match_info["list"], add, await request.text())
+        except OverflowError as error:
+            return web.Response(status=429, text=str(error))
+        except Unavailable as error:  # after a 502, the task may be stored
+            status = 502 if isinstance(error, OutcomeUnknown) else 503
+            return web.Response(status=status, text=str(error))
+        return web.Response(status=201)
 
-        async def here(shard: Shard) -> web.Response:
-            tasks = self._lists[shard]
-            shard.add_load()
-            if tasks.qsize() >= TASKS_MAX:
-                return web.Response(status=429, text=f"the list is full: {tasks.qsize()} tasks")
-            number = self._store.add(shard, task)
-            tasks.put_nowait((number, task))
-            return web.Response(status=201, text=f"{number}\n")
-
-        return await self._serve(request, here)
-
-    async def take(self, request: web.Request) -> web.Response:
+    async def get(self, request: web.Request) -> web.Response:
         """GET /lists/LIST: wait for the oldest task, or return 204 on timeout."""
-        ends_at = time.monotonic() + WAIT_S
-        while True:
-            response = await self._serve(request, self._poll, is_poll=True)
-            is_last = is_forwarded(request) or time.monotonic() >= ends_at
-            if response.status != 204 or is_last:
-                return response
-
-    async def _poll(self, shard: Shard) -> web.Response:
-        """Wait outside `in_use()`, because a list with running work is not balanced."""
-        tasks, is_removed = self._lists[shard], False
-        shard.touch()
-        taking = asyncio.create_task(tasks.get())
-        moving = asyncio.create_task(shard.wanted_elsewhere())
+        tasks = self._router.stream(request.match_info["list"], take, 1)
         try:
-            await asyncio.wait(
-                {taking, moving}, timeout=OWNER_WAIT_S, return_when=asyncio.FIRST_COMPLETED
-            )
-            if moving.done() and not taking.done():
-                await asyncio.wait({taking}, timeout=MOVING_WAIT_S)
-            if not (taking.done() and shard.may_act()):
-                return web.Response(status=204)
-            number, task = taking.result()
-            shard.add_load()
-            self._store.remove(shard, number)
-            is_removed = True
-            return web.Response(text=f"{task}\n")
-        finally:
-            if taking.done() and not is_removed:
-                tasks.put_nowait(taking.result())
-            taking.cancel()
-            moving.cancel()
-
-    async def _serve(
-        self, request: web.Request, here: Handler, *, is_poll: bool = False
-    ) -> web.Response:
-        try:
-            key = request.match_info["list"]
-            return await self._frontend.serve(request, key, here, is_poll=is_poll)
-        except FencedOut as error:  # the list has a new owner, and nothing was written
+            response = web.Response(text=f"{await anext(tasks)}\n")
+        except StopAsyncIteration:
+            return web.Response(status=204)
+        except Unavailable as error:
             return web.Response(status=503, text=str(error))
+        await response.prepare(request)
+        await response.write_eof()
+        with contextlib.suppress(Unavailable):
+            await asyncio.shield(anext(tasks, None))  # confirms it, even if the worker hangs up now
+        return response
 
-    async def run(self, options: Arguments) -> None:
+    async def run(self) -> None:
         """Serve until SIGTERM or SIGINT."""
-        async with Operator(options.endpoints) as operator:
+        endpoints, name = self._options.endpoints, self._options.name
+        async with Operator(endpoints) as operator:
             await operator.create_namespace(NAMESPACE)
+        executor = Executor(endpoints, namespace=NAMESPACE, name=name, state=self.open_list)
+        executor.serve(add)(on_add)
+        executor.serve(take)(on_take)
         app = web.Application()
-        app.router.add_post("/lists/{list}", self.add)
-        app.router.add_get("/lists/{list}", self.take)
-        async with serving(app, options.port) as address:
-            executor = Executor(
-                options.endpoints,
-                namespace=NAMESPACE,
-                name=options.name,
-                address=address,
-                finish_timeout_s=FINISH_TIMEOUT_S,
-            )
-            executor.shard(self.run_list)
-            async with self._frontend.open(
-                executor, Router(options.endpoints, namespace=NAMESPACE), address
-            ):
-                await until_signalled(executor, address)
+        app.router.add_post("/lists/{list}", self.post)
+        app.router.add_get("/lists/{list}", self.get, allow_head=False)
+        async with self._router, serving(app, self._options.port) as address, executor:
+            await until_signalled(executor, address)
 
 
 if __name__ == "__main__":
-    main(lambda options: TaskLists(options.name, options.folder).run(options), __doc__)
+    main(lambda options: TaskLists(options).run(), __doc__)

@@ -18,7 +18,6 @@ import sys
 import time
 from http import HTTPStatus
 from pathlib import Path
-from unittest import mock
 
 import aiohttp
 import pytest
@@ -27,8 +26,7 @@ from aiohttp.test_utils import RawTestServer
 
 import shard_coordinator
 from shard_coordinator import Operator
-from shard_coordinator.examples import rate_limiter, task_lists
-from shard_coordinator.examples.frontend import Arguments
+from shard_coordinator.examples import rate_limiter
 from tests.client.cluster import SHORT_LEASE_POLICY, session_loop_fixture
 from tests.waiting import PATIENCE_S, until
 
@@ -126,98 +124,69 @@ async def test_the_rate_limit_holds_across_all_servers(cluster, create_namespace
 
 
 @on_session_loop
-async def test_forwarded_polls_delay_no_producer_and_get_responses_at_an_exit(
-    cluster, create_namespace, tmp_path, monkeypatch
-):
-    async def request(method, url, data=None):
-        async with http.request(method, url, data=data) as response:
-            return response.status, await response.text()
-
-    async def start(name):
-        options = Arguments(cluster.endpoints, name, 0, tmp_path)
-        services.create_task(task_lists.TaskLists(name, tmp_path).run(options))
-        return await started.get()
-
-    async def until_told(_executor, address):
-        started.put_nowait((f"http://{address}/lists/mail", should_exit := asyncio.Event()))
-        await should_exit.wait()
-
-    async def counting_poll(self, shard):
-        waiting.append(shard)
-        return await poll(self, shard)
-
-    await create_namespace("lists")
-    store = mock.Mock(load=lambda _: [], add=lambda _, task: int(task))
-    started, waiting, poll = asyncio.Queue(), [], task_lists.TaskLists._poll
-    monkeypatch.setattr(task_lists, "until_signalled", until_told)
-    monkeypatch.setattr(task_lists, "OWNER_WAIT_S", 600.0)
-    monkeypatch.setattr(task_lists.TaskLists, "_poll", counting_poll)
-    monkeypatch.setattr(task_lists, "Store", lambda _: store)
-    async with (
-        aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http,
-        asyncio.TaskGroup() as services,
-    ):
-        owner, owner_exits = await start("a")
-        await request("POST", owner, "0")
-        forwarder, forwarder_exits = await start("b")
-        polls = [asyncio.create_task(request("GET", forwarder)) for _ in range(120)]
-        await until(lambda: len(waiting) == 120)
-        assert (await request("POST", forwarder, "1"))[0] == HTTPStatus.CREATED
-        forwarder_exits.set()
-        await asyncio.sleep(0.5)
-        await asyncio.gather(*(request("POST", owner, str(task)) for task in range(2, 120)))
-        assert set(await asyncio.gather(*polls)) == {(200, f"{task}\n") for task in range(120)}
-        owner_exits.set()
-
-
-@on_session_loop
-async def test_no_task_is_lost_or_handed_out_twice_while_lists_move(
-    cluster, create_namespace, tmp_path
-):
-    operator = await create_namespace("lists")
+@pytest.mark.parametrize("stop", ["drain", "kill"])
+async def test_no_task_is_lost_while_lists_move(cluster, create_namespace, tmp_path, stop):
+    operator = await create_namespace("lists", lease_ttl_s=20 if stop == "drain" else 5)
     list_names = [f"list-{number}" for number in range(4)]  # each list is a shard
     added_tasks, taken_tasks = set(), []
-    async with (
-        run_two_processes(cluster, "task_lists", tmp_path) as urls,
-        aiohttp.ClientSession() as http,
-    ):
+    command = [sys.executable, "-m", "shard_coordinator.examples.task_lists", "--name", "c"]
+    command += ["--endpoints", ",".join(cluster.endpoints), "--folder", tmp_path]
 
-        async def add_task(url, list_name, task):
-            while task not in added_tasks:
-                async with http.post(f"{url}/lists/{list_name}", data=task) as response:
-                    if response.status == HTTPStatus.CREATED:
-                        added_tasks.add(task)
-                    else:
-                        await asyncio.sleep(0.05)
+    async def add_task(url, list_name, task):
+        while task not in added_tasks:
+            async with http.post(f"{url}/lists/{list_name}", data=task) as response:
+                if response.status == HTTPStatus.CREATED:
+                    added_tasks.add(task)
 
-        async def take_tasks(url, list_name):
-            while True:
+    async def take_tasks(url, list_name):
+        while True:  # each poll has a connection of its own, as with curl
+            with contextlib.suppress(aiohttp.ClientError):
                 async with http.get(f"{url}/lists/{list_name}") as response:
                     if response.status == HTTPStatus.OK:
                         taken_tasks.append((await response.text()).strip())
-                    else:
-                        await asyncio.sleep(0.05)
+            await asyncio.sleep(0.02)
 
-        # Consumers take tasks from every list while producers add them, through both processes.
-        consumers = [
-            asyncio.create_task(take_tasks(url, name))
-            for url, name in zip(itertools.cycle(urls), list_names, strict=False)
-        ]
-        for number in range(12):
-            url = urls[number % 2]
-            await asyncio.gather(*(add_task(url, name, f"{name}/{number}") for name in list_names))
-            if number % 4 == 2:  # in three of the rounds, a list moves to the other process
-                owner = (await operator.shard("lists", "list-2")).executor
-                other = "b" if owner == "a" else "a"
-                await operator.move_shard("lists", "list-2", other, reason="test")
-        await until(lambda: len(taken_tasks) >= len(added_tasks))
-        assert sorted(taken_tasks) == sorted(added_tasks)
-        assert len(added_tasks) == 12 * len(list_names)
+    async def add_tasks(numbers):
+        for number, name in itertools.product(numbers, list_names):
+            await add_task(urls[number % 2], name, f"{name}/{number}")
+
+    async with (
+        run_two_processes(cluster, "task_lists", tmp_path) as urls,
+        aiohttp.ClientSession(connector=aiohttp.TCPConnector(force_close=True)) as http,
+        asyncio.TaskGroup() as tasks,
+    ):
+        async with run_program(*command, stop_signal=signal.SIGKILL) as third:
+            third_url = (await third.stdout.readline()).decode().split()[-1]
+            await add_tasks(range(10))
+            for name in list_names:
+                if (await operator.shard("lists", name)).executor != "c":
+                    await operator.move_shard("lists", name, "c", reason="test")
+
+            async def count_on_third():
+                return sum([shard.executor == "c" async for shard in operator.shards("lists")])
+
+            await until(count_on_third)
+            pairs = itertools.product([*urls, third_url], list_names)
+            consumers = [tasks.create_task(take_tasks(*pair)) for pair in pairs]
+            producer = tasks.create_task(add_tasks(range(10, 30)))
+            await until(lambda: taken_tasks)
+            if stop == "drain":
+                await operator.drain_executor("lists", "c", reason="test")
+                await producer
+                await until(lambda: set(taken_tasks) == added_tasks)
+                assert sorted(taken_tasks) == sorted(added_tasks)
+                await until(lambda: not saved_tasks(tmp_path))
+        await producer
+        await until(lambda: set(taken_tasks) == added_tasks and not saved_tasks(tmp_path))
+        assert len(added_tasks) == 30 * len(list_names)
         for consumer in consumers:
             consumer.cancel()
-    with contextlib.closing(sqlite3.connect(tmp_path / "tasks.sqlite")) as database:
-        # Taking a task deletes its row.
-        assert database.execute("SELECT count(*) FROM tasks").fetchone() == (0,)
+
+
+def saved_tasks(folder):
+    with contextlib.closing(sqlite3.connect(folder / "lists.sqlite", timeout=10)) as database:
+        rows = database.execute("SELECT value FROM shard_state").fetchall()
+    return [task for (value,) in rows for task in json.loads(value)]
 
 
 @on_session_loop
