@@ -1,6 +1,7 @@
 """A service with a slow tenant, a failing tenant and a slow host, until the file `repaired` exists.
 
-Run as a module, it serves calls. `app` serves the same through the middleware.
+While the file `stuck` exists, the slow ones hang. Run as a module, it serves calls.
+`app` serves the same through the middleware.
 """
 
 import asyncio
@@ -15,6 +16,8 @@ NAME = os.environ.get("WORKER_NAME", "")
 
 
 async def work(shard, number):
+    while (shard.key == "slow" or NAME == "w3") and Path("stuck").exists():  # noqa: ASYNC110, ASYNC240
+        await asyncio.sleep(0.5)
     if not Path("repaired").exists():  # noqa: ASYNC240
         if shard.key == "bad":
             raise LookupError("no table")

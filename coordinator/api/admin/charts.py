@@ -52,6 +52,7 @@ from coordinator.core.placement.owned_loads import with_loaded_open
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.blocked_executor import blocked_executor
+from coordinator.core.queries.conditions.wakes import why_wakes_wait
 from coordinator.core.queries.failures import error_text, group_by_error
 from coordinator.core.queries.shard_health import (
     EXAMINED_MAX,
@@ -180,7 +181,8 @@ def _build_placement(
     stats = fleet_stats({name: loads[name].total for name in counted}, counted)
     holds = [*inputs.holdings.holds.values()]
     policy = namespace.info.policy.balancer
-    blocked = blocked_executor(namespace, soft, build_fleet(namespace, soft, now))
+    fleet = build_fleet(namespace, soft, now)
+    blocked = blocked_executor(namespace, soft, fleet)
     choice = decide(namespace, soft, now, at_ms, facts)
     skipped = choice.why_not(soft.balancer.mode)
     widened = least_gaps(soft.balancer.mode, namespace, soft, inputs, now)
@@ -217,6 +219,7 @@ def _build_placement(
         reserved=reserved,
         parked=len(namespace.shards) - owned - unassigned,
         asleep=namespace.wakes.asleep_count,
+        late_wakes_why=why_wakes_wait(namespace, fleet)[1],
         starting=health[Health.STARTING],
         failing=health[Health.FAILING],
         failing_shards=_failing_views(soft, failing),

@@ -144,6 +144,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     reserved: int  #: Number of shards reserved for restarting executors.
     parked: int  #: Number of parked shards.
     asleep: int  #: Number of keys that have ended and will wake. They are not in `shards`.
+    late_wakes_why: str  #: Why any of them that is due is still asleep.
     starting: int  #: Number of assigned shards that have not started.
     failing: int  #: Number of failing shards.
     failing_shards: list[FailingShard]  #: Up to 100 of them, sorted by key.

@@ -67,6 +67,19 @@ export function shardCommands(shard, context) {
   ].filter(Boolean);
 }
 
+export function wakeCommands(key, context) {
+  const line = (verb, options) => formatCommand(context, `shard ${verb}`, [key], options);
+  return [
+    { id: "inspect", effect: "Show this key. Changes nothing.", line: line("inspect") },
+    { id: "declare", effect: "Start it now, as a declared shard. It then no longer times out or sleeps.", line: line("declare") },
+    {
+      id: "drain", effect: "Park it. It then does not wake until you undrain it.", isHarmful: true,
+      line: line("drain", { reason: context.reason }), missing: missingReason(context),
+    },
+    { id: "delete", effect: "Cancel its wake. Its work is then not done until a caller starts it.", isHarmful: true, line: line("delete") },
+  ];
+}
+
 /** The executors to which an operator can move the shard now. `placement` counts shards at their owners, and may be null. */
 export function moveTargets(shard, placement) {
   if (!placement || shard.state !== "owned" || shard.pinned || placement.skipped === "recovering") return [];

@@ -12,6 +12,7 @@ import { describeRequests, formatFailed, formatLatency, formatWait } from "./req
 
 const HEAVIEST_SHOWN = 10;
 const WORST_SHOWN = 5;
+const TIE_SHARE = 0.15;
 
 function renderFields(pairs) {
   const present = pairs.filter(([, value]) => value !== null && value !== undefined && value !== "");
@@ -100,6 +101,7 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
       ["Event loop lag", process.event_loop_lag_s == null ? null : formatDuration(process.event_loop_lag_s)],
       ["Backlog", process.backlog === undefined ? null : formatNumber(process.backlog)],
       ...(executor.requests ? executorRequestFields("Served requests", executor.requests) : []),
+      ["Open streams", executor.requests?.streams ? formatInteger(executor.requests.streams) : null],
       ...(executor.traffic ? trafficFields(executor.traffic) : []),
       ["Joined", formatTime(new Date(executor.joined_at))],
       ["Restarts in 24 h", executor.restarts
@@ -116,12 +118,19 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
 
 function renderWorst(shards, open) {
   return [["Most failing shards", "errors"], ["Slowest shards", "mean_s"]].map(([title, figure]) => {
-    const worst = shards.filter((shard) => shard[figure]).sort((a, b) => b[figure] - a[figure]);
+    const worst = worstFirst(shards.filter((shard) => shard[figure]), figure);
     const items = worst.slice(0, WORST_SHOWN).map((shard) => el("li", { "data-key": shard.key }, link("shard", open, shard.key), " ",
       el("span", { class: "quiet" }, figure === "errors" ? `${formatFailed(shard)}: ${shard.last_error}` : formatWait(shard))));
     return items.length > 0 && el("section", { "data-key": title },
       el("h3", {}, title, " ", el("small", {}, worst.length > items.length ? `the worst ${items.length}` : "")), el("ul", {}, ...items));
   });
+}
+
+// The shards near the median are in the order of their keys, or they would change places at each refresh.
+function worstFirst(shards, figure) {
+  const median = shards.map((shard) => shard[figure]).sort((a, b) => a - b)[shards.length >> 1];
+  const rank = (shard) => (Math.abs(shard[figure] / median - 1) < TIE_SHARE ? median : shard[figure]);
+  return shards.sort((a, b) => rank(b) - rank(a) || (a.key < b.key ? -1 : 1));
 }
 
 function renderHeaviest({ cells, shards, load: total }, open) {

@@ -1,7 +1,7 @@
 // The dialog of one shard, executor or job. Like the page, it is drawn again from each reading.
 
 import {
-  executorCommands, jobCommands, moveTargets, renderCopyable, renderOffer, shardCommands,
+  executorCommands, jobCommands, moveTargets, renderCopyable, renderOffer, shardCommands, wakeCommands,
 } from "./commands.js";
 import { renderExecutor, renderJob, renderShard } from "./detail.js";
 import { byId, el, link, patchChildren, setText } from "./dom.js";
@@ -10,9 +10,10 @@ import { atOwners } from "./owners.js";
 import { hasPools } from "./pools.js";
 import { loadedKeys, nearKeys } from "./search.js";
 import { findStaleness, findStalenessOfAbsence, showStatus } from "./status.js";
+import { renderWake } from "./wakes.js";
 
-const TITLES = { shard: "Shard", executor: "Executor", job: "Job" };
-const RENDERERS = { shard: renderShard, executor: renderExecutor, job: renderJob };
+const TITLES = { shard: "Shard", executor: "Executor", job: "Job", wake: "Sleeping key" };
+const RENDERERS = { shard: renderShard, executor: renderExecutor, job: renderJob, wake: renderWake };
 
 // A 422 says that nothing can have this name, so waiting would not help.
 const saysAbsent = (error) => [404, 422].includes(error?.status);
@@ -51,7 +52,7 @@ export class Dialog {
   show(subject) {
     [this.#subject, this.#entered, this.#press] = [subject, { reason: "", target: "" }, null];
     byId("detail-body").replaceChildren();
-    setText(byId("detail-title"), subject ? `${TITLES[subject.kind]} ${formatName(subject.name)}` : "–");
+    setText(byId("detail-title"), "–");
     if (!subject) this.#dialog.close();
     else if (!this.#dialog.open) this.#dialog.showModal();
     this.draw();
@@ -60,6 +61,7 @@ export class Dialog {
   draw() {
     if (!this.#subject) return;
     const { body, error } = this.#readings.get(this.#subject.kind);
+    setText(byId("detail-title"), `${TITLES[this.#kindOf(body)]} ${formatName(this.#subject.name)}`);
     patchChildren(byId("detail-body"), body ? this.#renderSubject(body) : this.#renderAbsence(error));
     this.showStatus();
   }
@@ -73,6 +75,11 @@ export class Dialog {
       : findStaleness(this.#readings, this.#api, [kind]);
     showStatus(byId("detail-status"), byId("detail-banner"), staleness ?? { level: "live", label: "Live" });
     byId("detail-body").classList.toggle("stale", staleness !== null);
+  }
+
+  // A key can fall asleep or wake while its dialog is open.
+  #kindOf(body) {
+    return body?.asleep_until ? "wake" : this.#subject.kind;
   }
 
   #onPress(event) {
@@ -98,7 +105,7 @@ export class Dialog {
     const drainList = this.#readings.body("drains") ?? { drains: [] };
     const pool = placement && hasPools(placement) ? body.pool : null;
     return [
-      ...RENDERERS[this.#subject.kind](body, { pool, placement, drainList, open: this.#open, nowMs: this.#nowMs() }),
+      ...RENDERERS[this.#kindOf(body)](body, { pool, placement, drainList, open: this.#open, nowMs: this.#nowMs() }),
       this.#renderCommands(body, placement, drainList),
       el("section", { id: "detail-link" }, el("h3", {}, "Link"), renderCopyable(`${this.#api.url}/${this.#address.hash}`)),
     ];
@@ -108,16 +115,16 @@ export class Dialog {
     if (!saysAbsent(error)) return [];
     const message = el("p", { role: "alert" }, error.message);
     if (error.reason !== "shard_not_found") return [message];
-    const keys = loadedKeys(this.#readings.body("placement"), this.#readings.body("events"));
+    const keys = loadedKeys(this.#readings).union(new Set(error.sleepingKeys));
     const near = nearKeys(this.#subject.name, keys);
     return [message, el("section", { id: "detail-near" },
       el("h3", {}, near.length > 0 ? "Similar keys" : "No similar key"),
       el("ul", {}, ...near.map((key) => el("li", { "data-key": key }, link("shard", this.#open, key)))),
-      el("p", { class: "quiet" }, `Among the ${formatCount(keys.size, "key")} on the map and in the events.`))];
+      el("p", { class: "quiet" }, `Among the ${formatCount(keys.size, "key")} that this page has loaded.`))];
   }
 
   #renderCommands(body, placement, { drains, has_hidden_namespaces: hasHidden }) {
-    const { kind, name } = this.#subject;
+    const [kind, { name }] = [this.#kindOf(body), this.#subject];
     const targets = kind === "shard" ? moveTargets(body, placement) : [];
     const mayMove = targets.length > 0;
     // An executor that can no longer take the shard leaves the list, and so the command.
@@ -129,6 +136,7 @@ export class Dialog {
       shard: () => shardCommands(body, context),
       executor: () => executorCommands(body, drains, context, placement?.executors),
       job: () => jobCommands(name, context),
+      wake: () => wakeCommands(name, context),
     }[kind]();
     return el("section", { id: "detail-commands" }, el("h3", {}, "Commands"),
       el("div", { class: "fields" }, kind === "job" ? null : renderReasonField(), mayMove ? renderTargetField(targets) : null),

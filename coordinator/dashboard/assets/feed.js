@@ -145,7 +145,26 @@ export class Feed {
     const signal = this.#renew("subject", namespace && this.#subject);
     if (signal.aborted) return;
     const { kind, name } = this.#subject;
-    this.#poll({ topic: kind, namespace, name }, signal, () => this.#api.get(paths[kind](namespace, name), { signal }));
+    this.#poll({ topic: kind, namespace, name }, signal, () => (kind === "shard" ? this.#fetchKey(namespace, name, signal)
+      : this.#api.get(paths[kind](namespace, name), { signal })));
+  }
+
+  // A sleeping key has no shard, so its wake is the body. The page lists few of them, so the error for
+  // a key that does not exist gets those that sleep in lower or upper case, as `sleepingKeys`.
+  async #fetchKey(namespace, key, signal) {
+    try {
+      return await this.#api.get(paths.shard(namespace, key), { signal });
+    } catch (error) {
+      if (error.reason !== "shard_not_found") throw error;
+      const spellings = new Set([key, ...this.#placement?.body.asleep ? [key.toLowerCase(), key.toUpperCase()] : []]);
+      for (const spelling of spellings) {
+        const response = await this.#api.get(paths.wake(namespace, spelling), { signal });
+        const [wake] = response.body.wakes;
+        if (wake && spelling === key) return { ...response, body: wake };
+        if (wake) (error.sleepingKeys ??= []).push(wake.key);
+      }
+      throw error;
+    }
   }
 
   #poll(about, signal, request) {

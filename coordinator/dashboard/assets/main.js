@@ -97,7 +97,7 @@ const VIEWS = {
   drains: drawDrains,
   jobs: (body) => showJobs(body?.jobs ?? [], open),
   parked: (page) => showParked(page, open),
-  wakes: (page) => showWakes(page, open),
+  wakes: (page) => showWakes(page, open, clusterNowMs()),
   plan: drawCalculations,
   capacity: drawCalculations,
 };
@@ -272,7 +272,7 @@ byId("find").addEventListener("submit", (event) => {
   event.preventDefault();
   // Spaces around a key come from pasting it, unless a key with them is known.
   const text = byId("find-key").value;
-  const key = loadedKeys(state.drawn, readings.body("events")).has(text) ? text : text.trim();
+  const key = loadedKeys(readings).has(text) ? text : text.trim();
   if (key) open("shard", key);
 });
 for (const button of document.querySelectorAll("[data-calculate]")) {

@@ -13,6 +13,7 @@ export const paths = {
   drains: (namespace) => `${base(namespace)}/drains`,
   parked: (namespace) => `${base(namespace)}/shards?state=parked&limit=500`,
   wakes: (namespace) => `${base(namespace)}/wakes?limit=100`,
+  wake: (namespace, key) => `${base(namespace)}/wakes?shard=${encodeURIComponent(key)}`,
   jobs: (namespace) => `${base(namespace)}/jobs`,
   job: (namespace, name) => `${base(namespace)}/jobs/${encodeURIComponent(name)}/shards`,
   events: (namespace, limit) => `${base(namespace)}/events?limit=${limit}`,

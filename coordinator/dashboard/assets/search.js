@@ -4,15 +4,17 @@
 const SUGGESTIONS_MAX = 8;
 const EDITS_MAX = 2;
 
-/** The keys in the placement and the events. Either may be null. */
-export function loadedKeys(placement, log) {
+/** The keys in the page's readings. */
+export function loadedKeys(readings) {
+  const [placement, log, sleeping, parked] = ["placement", "events", "wakes", "parked"].map((topic) => readings.body(topic));
   const keys = new Set();
   for (const { shard, kind } of log?.events ?? []) {
     if (kind === "shard_retired" || kind === "shards_ended") keys.delete(shard);
     else if (shard !== null) keys.add(shard);
   }
   for (const { cells } of placement?.executors ?? []) for (const [key] of cells) keys.add(key);
-  for (const { key } of [...placement?.heaviest ?? [], ...placement?.failing_shards ?? []]) keys.add(key);
+  const lists = [placement?.heaviest, placement?.failing_shards, placement?.requests, sleeping?.wakes, parked?.shards];
+  for (const { key } of lists.flatMap((list) => list ?? [])) keys.add(key);
   return keys;
 }
 

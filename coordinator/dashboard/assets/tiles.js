@@ -24,21 +24,24 @@ export function showLeader(cluster, isCurrent, api) {
     isCurrent ? `term ${cluster.term}, ${reachable} of ${cluster.nodes.length} nodes reachable` : "no current status");
 }
 
-function showRequestsTile(requests) {
+function showRequestsTile(placement) {
+  const requests = placement?.all_requests;
   setVisible(byId("tile-requests-box"), Boolean(requests));
   if (!requests) return;
   const { per_s: rate, errors, error_ratio: ratio, mean_s: meanS, running } = requests;
+  const streams = placement.executors.reduce((sum, executor) => sum + (executor.requests?.streams ?? 0), 0);
   setText(byId("tile-requests"), `${formatNumber(rate)}/s`);
   setText(byId("tile-requests-more"), [
     errors ? `${ratio < 0.001 ? "under 0.1 %" : formatPercent(ratio)} fail` : "no errors",
     meanS !== null && `mean ${formatLatency(meanS)}`,
     running && `${formatInteger(running)} running for over 1 s`,
+    streams && formatCount(streams, "open stream"),
   ].filter(Boolean).join(", "));
   byId("tile-requests-more").classList.toggle("bad", ratio >= NOTABLE_ERROR_RATIO);
 }
 
 export function showTiles(placement) {
-  showRequestsTile(placement?.all_requests);
+  showRequestsTile(placement);
   if (!placement) {
     clearTiles("executors", "shards", "spread", "balancer");
     setText(byId("map-moves"), "");

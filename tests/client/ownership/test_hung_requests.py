@@ -7,11 +7,12 @@ import msgspec
 import pytest
 
 from coordinator.core.model.reports import RequestsReport
-from shard_coordinator import Method
+from shard_coordinator import Method, Stream
 from shard_coordinator.ownership.request_counts import RequestCounts, for_older_leader
 from shard_coordinator.testing import LocalCluster
 
 WORK = Method[float, int]("work")
+TICKS = Stream[float, int]("ticks")
 
 
 class Service:
@@ -36,11 +37,18 @@ async def sleep(_shard, seconds):
     return 1
 
 
+async def tick(_shard, seconds):
+    while True:
+        await asyncio.sleep(seconds)
+        yield 1
+
+
 @contextlib.asynccontextmanager
-async def running_service(handler=sleep, **limits):
+async def running_service(**limits):
     async with LocalCluster() as cluster, cluster.router() as router:
         executor = cluster.executor("a")
-        executor.serve(WORK, **limits)(handler)
+        executor.serve(WORK, **limits)(sleep)
+        executor.serve(TICKS)(tick)
         async with executor, cluster.operator() as operator:
             await cluster.declare("k")
             service = Service(cluster, executor, router, operator)
@@ -114,12 +122,29 @@ async def test_a_call_that_does_not_fit_its_owner_is_an_error(method, request_, 
         assert error in figures.last_error
 
 
+async def test_streams_are_counted_and_are_neither_slow_nor_failing():
+    async def read(seconds):
+        async with service.router.stream("k", TICKS, seconds, timeout_s=3) as items:
+            async for _ in items:
+                pass
+
+    async with running_service() as service:
+        readers = [service.start(read(seconds)) for seconds in (2.0, 1000.0)]
+        for count in (2, 1, 0):
+            await service.cluster.advance(10)
+            figures = (await service.operator.executor("test", "a")).requests
+            assert (figures.streams, figures.errors, figures.mean_s) == (count, 0, None)
+            if readers:
+                readers.pop().cancel()
+
+
 def test_an_older_leader_gets_the_ages_without_the_new_field():
-    report = RequestCounts(lambda: 0.0, bool).report([("k", 4.0), ("k", 8.0)])
+    report = RequestCounts(lambda: 0.0, bool).report([("k", 4.0), ("k", 8.0)], streams=1)
     assert msgspec.convert(msgspec.to_builtins(report), RequestsReport).recent.running == 2
     figures = msgspec.to_builtins(for_older_leader(report))
     expected = {"count": 0, "timed": 2, "total_s": 12.0, "max_s": 8.0}
     assert figures["recent"] == figures["shards"]["k"] == expected
+    assert "streams" not in figures
 
 
 def test_equal_shards_do_not_take_turns_in_the_list():

@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from typing import Final
 
 from coordinator.core.model.wakes import ASLEEP_MAX
+from coordinator.core.placement.fleet_summary import Fleet
 from coordinator.core.queries.conditions.model import Finding, Observation
 from coordinator.core.state.namespace import NamespaceState
 
@@ -27,12 +28,19 @@ def late_wakes(seen: Observation) -> Iterator[Finding]:
     count = namespace.wakes.asleep.count_until(seen.at_ms)
     (key,) = namespace.wakes.due(seen.at_ms, 1)
     late = f"{count} sleeping key(s) are due, and {key!r} is {late_s:.0f} s late"
-    if not seen.fleet.open_executors:
-        yield Finding(f"{late}: no executor takes shards.", "wakes_lack_executors")
-    elif len(namespace.shards) >= namespace.info.policy.max_shards:
-        yield Finding(f"{late}: the namespace has reached max_shards.", "wakes_lack_room")
-    else:
-        yield Finding(f"{late}: they wait for other shards to start or end.", "wakes_queued")
+    reason, why = why_wakes_wait(namespace, seen.fleet)
+    yield Finding(f"{late}: {why}.", reason)
+
+
+def why_wakes_wait(namespace: NamespaceState, fleet: Fleet) -> tuple[str, str]:
+    """The reason for which due keys are still asleep, if any are, and its explanation."""
+    if namespace.info.standby_epoch:
+        return "standby", "a standby wakes no keys"
+    if not fleet.open_executors:
+        return "wakes_lack_executors", "no executor takes shards"
+    if len(namespace.shards) >= namespace.info.policy.max_shards:
+        return "wakes_lack_room", "the namespace has reached max_shards"
+    return "wakes_queued", "they wait for other shards to start or end"
 
 
 def full_wakes(seen: Observation) -> Iterator[Finding]:
