@@ -101,7 +101,6 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
       ["Event loop lag", process.event_loop_lag_s == null ? null : formatDuration(process.event_loop_lag_s)],
       ["Backlog", process.backlog === undefined ? null : formatNumber(process.backlog)],
       ...(executor.requests ? executorRequestFields("Served requests", executor.requests) : []),
-      ["Open streams", executor.requests?.streams ? formatInteger(executor.requests.streams) : null],
       ...(executor.traffic ? trafficFields(executor.traffic) : []),
       ["Joined", formatTime(new Date(executor.joined_at))],
       ["Restarts in 24 h", executor.restarts

@@ -124,9 +124,8 @@ async def test_a_call_that_does_not_fit_its_owner_is_an_error(method, request_, 
 
 async def test_streams_are_counted_and_are_neither_slow_nor_failing():
     async def read(seconds):
-        async with service.router.stream("k", TICKS, seconds, timeout_s=3) as items:
-            async for _ in items:
-                pass
+        async for _ in service.router.stream("k", TICKS, seconds, timeout_s=3):
+            pass
 
     async with running_service() as service:
         readers = [service.start(read(seconds)) for seconds in (2.0, 1000.0)]

@@ -216,7 +216,7 @@ class LocalShards:
     ) -> None:
         if (entry := self._states.get(shard)) is None:  # the state generator failed, and was logged
             self.counts.errors["shard_failed"] += 1
-            count_refusal(shard, method_of(scope), "the shard's `state` has failed")
+            count_refusal(shard, method_of(scope), "the shard's state generator has failed")
             await respond(app, scope, send, 503, "The shard has failed.")
             return
         state, measure, new_charge, response_time, clean_ups = entry
