@@ -77,7 +77,8 @@ async def test_a_dropped_field_is_logged_once(newer, older, caplog):
 @pytest.mark.parametrize("older", STRICT.values(), ids=STRICT)
 async def test_a_type_that_forbids_unknown_fields_refuses_the_call(newer, older):
     errors, runs = await outcomes(newer, older)
-    assert (type(errors["a"]), runs) == (CallRefused, 0)
+    assert runs == 0
+    assert type(errors["a"]) is CallRefused
     assert "dry_run" in str(errors["a"])
 
 
