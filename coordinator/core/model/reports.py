@@ -161,7 +161,7 @@ class RouterReport(Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 
     router: IncarnationId  #: A random ID of the router.
     host: ShortText = ""  #: The router's machine, for operators.
-    unreachable: Annotated[dict[ShortText, ShortText], Meta(max_length=PORTS_MAX)]
+    unreachable: Annotated[dict[ShortText, ShortText], Meta(max_length=PORTS_MAX)] = {}
     """By executor name, the `call_address` that has given no response for some seconds. It
     replaces the router's last list."""
     reached: Annotated[tuple[ShortText, ...], Meta(max_length=PORTS_MAX)] = ()
