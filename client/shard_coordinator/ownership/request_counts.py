@@ -12,7 +12,7 @@ they have waited longer on average than the ended ones took, they alone give the
 import heapq
 import statistics
 from collections import defaultdict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from typing import Final
 
 from msgspec.structs import replace
@@ -170,10 +170,11 @@ class RequestCounts:
             shards={key: _described(by_key[key]) for key in listed},
         )
 
-    def _worst(self, figures: dict[str, float]) -> list[str]:
+    def _worst(self, figures: Mapping[str, float]) -> list[str]:
         """Prefer the listed shards, or each report would have others of those that are equal."""
         before = self._recent.shards if self._recent else {}
-        ranks = figures | {key: _LISTED_BONUS * figures[key] for key in before if key in figures}
+        ranks = dict(figures)
+        ranks |= {key: _LISTED_BONUS * figures[key] for key in before if key in figures}
         return heapq.nlargest(_LISTED_MAX, filter(self.is_held, ranks), ranks.__getitem__)
 
 

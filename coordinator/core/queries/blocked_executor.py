@@ -31,8 +31,8 @@ def blocked_executor(
     ]
     mean = sum(weights[one.name] for one in pool) / sum(one.capacity for one in pool)
     arriving = sum(
-        1.0 if last.is_by_count else soft.load_of(shard, fleet.mean)
-        for shard in namespace.incoming(source.name)
+        1.0 if last.is_by_count else soft.load_of(namespace.shards[key], fleet.mean)
+        for key in namespace.incoming(source.name)
     )
     is_hot = (weights[source.name] - arriving) / source.capacity >= _ROUNDING * mean
     return blocked if is_hot else None

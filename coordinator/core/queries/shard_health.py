@@ -52,7 +52,7 @@ def _next_attempts(namespace: NamespaceState, soft: SoftState, executor: str) ->
     """The failed shards that are starting again on an executor with a current report."""
     limit = max(_RETRIES_EXAMINED_MIN, EXAMINED_MAX // len(namespace.executors))
     owned = namespace.owned(executor)
-    keys = islice(min(owned.keys(), soft.failures.keys(), key=len), limit)
+    keys = islice(owned if len(owned) < len(soft.failures) else soft.failures, limit)
     shards = (namespace.shards[key] for key in keys if key in owned)
     return [
         shard.key
