@@ -12,6 +12,7 @@ from shard_coordinator import (
     Forbidden,
     Method,
     Router,
+    SqlStore,
     TimedOut,
     Unauthenticated,
     errors,
@@ -66,6 +67,7 @@ async def secured(tmp_path):
             in_process.listeners[address].close()
             yield SimpleNamespace(
                 node=node,
+                url=settings.api_url,
                 executor=executor,
                 tokens=tokens,
                 router=router,
@@ -78,6 +80,19 @@ async def secured(tmp_path):
 async def test_a_role_that_may_route_may_call(secured, role):
     async with secured.router(role) as router:
         assert await router.ask("0", echo, "hello") == "hello"
+
+
+async def test_an_executor_with_once_starts_only_if_it_may_route(secured, tmp_path):
+    def executor(role):
+        url, state = secured.url, SqlStore(f"sqlite:///{tmp_path}/state.db")
+        executor = Executor(url, namespace="mine", state=state, token=secured.tokens[role])
+        executor.serve(Method[None, None]("once", once=True))(lambda _shard, _request: None)
+        return executor
+
+    with pytest.raises(Forbidden, match="worker role"):
+        await executor("executor").__aenter__()
+    async with executor("worker") as worker:
+        assert worker.status == "active"
 
 
 @pytest.mark.parametrize("role", ["viewer", "executor"])

@@ -12,6 +12,7 @@ from shard_coordinator import CallFailed, CallRefused, Method, OutcomeUnknown
 from shard_coordinator.executor.calls.owner_link import OwnerLink
 from shard_coordinator.routing.call_links import CallLink
 from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.saver import Saver
 from tests.client.once.bank import DAY_S, RejectedError, Work, on_all_databases, plain, work
 
 
@@ -99,6 +100,20 @@ async def test_a_call_is_unknown_only_at_its_deadline_and_its_id_settles_it(bank
             await bank.ask("ann", "x", id=1)
     assert bank.cluster.now() - began_at > 28
     assert await bank.ask("ann", "x", id=1) == ["0", "x"] == bank.saved("ann")
+
+
+async def test_a_repeat_waits_for_a_receipt_that_is_not_saved_yet(bank, monkeypatch):
+    async def send_slowly(*arguments):
+        await asyncio.sleep(3)
+        return await send(*arguments)
+
+    await bank.add(state=bank.store(timeout_s=2))
+    await bank.ask("ann", "0")
+    send = SqlBackend._send
+    monkeypatch.setattr(SqlBackend, "_send", send_slowly)
+    monkeypatch.setattr(Saver, "refuses", lambda *_, **__: False)  # a second guard
+    await asyncio.gather(bank.ask("ann", "x", timeout_s=8), return_exceptions=True)
+    assert bank.runs["x"] == 1
 
 
 async def test_a_declared_error_is_the_answer_to_a_repeat_and_any_other_is_not(bank):

@@ -25,6 +25,13 @@ async def test_it_removes_timers_and_answers_but_no_id_and_no_message_to_another
     assert bank.runs["address"] == 1
 
 
+async def test_a_deletion_outside_a_transaction_removes_its_timers(bank):
+    await bank.add()
+    await bank.ask("ann", "address", send("ann", "timer", after=5))
+    await bank.ask("ann", delete=True, method=plain)
+    assert bank.column("id") == []
+
+
 @on_all_databases
 async def test_a_repeated_deletion_gets_its_answer_and_deletes_nothing(bank, caplog):
     await bank.add()

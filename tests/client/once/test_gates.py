@@ -51,6 +51,21 @@ async def test_reads_go_on_and_see_no_half_of_its_change(bank):
     await call
 
 
+async def test_writers_that_wait_at_the_gate_leave_threads_for_reads(bank):
+    executor = bank.executor()
+    write, look = Method[None, None]("write"), Method[None, None]("look", read_only=True)
+    for method in write, look:
+        executor.serve(method)(lambda _shard, _request: None)
+    await bank.enter(executor)
+    calls = [bank.ask("ann", sleep_s=10)]
+    await bank.cluster.advance(1)
+    calls += [asyncio.create_task(bank.router.ask("ann", write, None)) for _ in range(10)]
+    await bank.cluster.advance(1)
+    await bank.router.ask("ann", look, None, timeout_s=4)
+    assert not any(call.done() for call in calls)
+    await asyncio.gather(*calls)
+
+
 async def test_a_call_that_gives_up_at_the_gate_never_runs(bank):
     await bank.add()
     answers = await in_turn(

@@ -13,6 +13,8 @@ import pytest
 
 from shard_coordinator import CallFailed, Method
 from shard_coordinator.stored.database.note_access import NoteAccess
+from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.saver import Saver
 from tests.client.once.bank import (
     DAY_S,
     RejectedError,
@@ -159,12 +161,13 @@ async def test_a_handler_that_hangs_loses_its_key_and_its_change(bank, is_thread
         await asyncio.Future()
 
     def in_thread(_shard, _request, stored):
+        bank.runs["thread"] += 1
         stored.value.log.append("early")
         may_end.wait(60)
         stored.value.log.append("late")
         has_ended.set()
 
-    limits = {"message_timeout_s": 0.01, "message_retry_s": 0}
+    limits = {"message_timeout_s": 0.01, "message_retry_s": 2}
     executor.serve(hang, **limits)(in_thread if is_thread else in_task)
     executor.serve(start := Method[None, None]("start", once=True))(
         lambda _shard, _request, stored: stored.send("bob", hang, None)
@@ -174,6 +177,7 @@ async def test_a_handler_that_hangs_loses_its_key_and_its_change(bank, is_thread
     await bank.cluster.until(lambda: bank.column("status") == ["dead"])
     assert "message_timeout_s" in bank.column("error")[0]
     assert await bank.ask("bob", "1") == ["1"]
+    assert bank.runs["thread"] == is_thread
     may_end.set()
     await bank.cluster.until(lambda: has_ended.is_set() or not is_thread)
     assert await bank.ask("bob", "2") == ["1", "2"]
@@ -200,6 +204,20 @@ async def test_a_change_that_the_database_refuses_fails_only_its_own_message(ban
     await bank.ask("ann", "", *(send("bob", one, after=1) for one in ("1", "bad", "2")))
     await bank.cluster.until(lambda: bank.saved("bob") == ["0", "1", "2"])
     assert "a constraint" in bank.column("error")[0]
+
+
+async def test_a_message_whose_save_is_late_does_not_run_again(bank, monkeypatch):
+    async def fail(*_arguments):
+        raise TimeoutError
+
+    await bank.add(state=bank.store(timeout_s=2))
+    await bank.ask("bob", "0", send("bob", "x", after=1))
+    with monkeypatch.context() as outage:
+        outage.setattr(SqlBackend, "_send", fail)
+        outage.setattr(Saver, "refuses", lambda *_, **__: False)  # a second guard
+        await bank.cluster.advance(8)
+    await bank.delivered()
+    assert bank.saved("bob") == ["0", "x"]
 
 
 async def test_a_move_waits_only_for_the_running_message(bank):
@@ -339,6 +357,7 @@ class LongerRefund:
         (Method[list[RenamedRefund], None]("refund", once=True), "lacks the field request.cents"),
         (Method[list[Refund], None]("repay", once=True), "no handler"),
     ],
+    ids=["field", "method"],
 )
 async def test_a_message_waits_for_a_deploy_that_can_read_all_of_it(bank, faulty, error):
     first, _ = await deploy(bank, "a", Method[list[Refund], None]("refund", once=True))

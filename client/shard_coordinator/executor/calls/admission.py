@@ -12,7 +12,7 @@ from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator.executor.calls.counts import CallCounts
 from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming, Phase
 from shard_coordinator.executor.calls.limits import CallLimits
-from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.methods import Served, has_once
 from shard_coordinator.executor.calls.streams import OpenStream
 from shard_coordinator.executor.calls.threads import ThreadLimits
 from shard_coordinator.executor.shards.runner import ShardRunner
@@ -42,6 +42,7 @@ class Admission:
         """Those of the calls that have had to wait, before or in their handler."""
         self.counts: Final = CallCounts(served, runner.requests)
         self._served: Final = served
+        self._has_gates: Final = has_once(served)
         self._lookups: Final = runner.lookups
         self._pacer: Final = runner.pacer
         self._receiver: Final = receiver
@@ -104,7 +105,8 @@ class Admission:
             await self._states.wait_before_read(shard)
         if served.is_plain:
             depth = 0 if frame.chain is None else -frame.chain[1]
-            call.turn = self._thread_limits.turn(depth, frame.key)
+            passes_gate = self._has_gates and not served.method.read_only
+            call.turn = self._thread_limits.turn(depth, frame.key, passes_gate=passes_gate)
             await call.turn.wait()
         while not self._pacer.admits_step():
             await self._pacer.enter()

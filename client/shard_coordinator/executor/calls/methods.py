@@ -2,7 +2,7 @@
 
 import inspect
 import math
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import AsyncIterator, Callable, Coroutine, Mapping
 from typing import Any, Concatenate, Final, Protocol, overload
 
 from shard_coordinator._support.signatures import signature_of
@@ -82,6 +82,11 @@ class Served:
         self.message_retry_s: Final = message_retry_s
         self.count = 0
         self.counts: Final[dict[str, int]] = {}  # by shard
+
+
+def has_once(served: Mapping[str, Served]) -> bool:
+    """Whether one of the methods has `once=True`."""
+    return any(one.method.once for one in served.values())
 
 
 def _check_limit(name: str, value: object) -> None:

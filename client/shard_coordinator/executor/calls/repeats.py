@@ -13,7 +13,7 @@ from shard_coordinator.executor.calls.failures import is_undecided, text_of
 from shard_coordinator.executor.calls.gates import Gates, Place
 from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
 from shard_coordinator.executor.calls.kept_values import keeps_value
-from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.methods import Served, has_once
 from shard_coordinator.executor.calls.receipts import Receipt
 from shard_coordinator.executor.calls.saves import Handle
 from shard_coordinator.executor.states import ShardStates
@@ -45,11 +45,6 @@ def with_repeats(
     if states is None or states.once_store is None or not has_once(served):
         return inner
     return _Repeats(states, states.once_store, inner).handle
-
-
-def has_once(served: Mapping[str, Served]) -> bool:
-    """Whether one of the methods has `once=True`."""
-    return any(one.method.once for one in served.values())
 
 
 class _Repeats:
@@ -190,6 +185,8 @@ class _Run:
         """A thread cannot be cancelled, so the key goes on without waiting for the handler."""
         limit_s = self._served.message_timeout_s
         self._change.abandon()
+        if self._call.turn is not None:
+            self._call.turn.end()
         self._place.leave()
         self._call.fail(
             Outcome.FAILED, f"its handler took over {limit_s:g} s (`message_timeout_s`)"

@@ -39,6 +39,7 @@ _LOG_S: Final = 60.0
 _NO_HANDLER: Final = (
     "its receiver has no handler with `once=True`; deploy it, or see `former_names`"
 )
+_STILL_RUNS: Final = "its handler from an earlier attempt still runs, past `message_timeout_s`"
 
 
 class Rounds:
@@ -55,6 +56,8 @@ class Rounds:
         self._mailbox: Final = mailbox
         self._served: Final = served
         self._begin: Final = begin
+        self._overrunning: Final[set[str]] = set()
+        """The messages whose handlers ignore their timeout. A retry would take another thread."""
         self._log_throttle: Final = LogThrottle(_LOG_S)
 
     async def run(self, shard: Shard, on_slow: Callable[[], object]) -> bool:
@@ -101,6 +104,9 @@ class Rounds:
         if served is None or not served.method.once:
             delivery.answer(0, Outcome.UNKNOWN_METHOD, encode_text(_NO_HANDLER))
             return delivery
+        if message.id in self._overrunning:
+            delivery.answer(0, Outcome.FAILED, encode_text(_STILL_RUNS))
+            return delivery
         try:
             read = await inbox.request_of(message, served.method)
         except Exception as error:  # noqa: BLE001 - the program's types and `decode`
@@ -120,6 +126,9 @@ class Rounds:
             timer = asyncio.get_running_loop().call_later(_SLOW_S, on_slow)
             await delivery.has_run.wait()
             timer.cancel()
+        if delivery.outcome is Outcome.FAILED and call.task is not None:
+            self._overrunning.add(message.id)
+            call.task.add_done_callback(lambda _task: self._overrunning.discard(message.id))
         return delivery
 
     def _failure_of(self, shard: Shard, delivery: Delivery) -> Failure | None:

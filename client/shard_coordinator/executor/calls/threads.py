@@ -2,7 +2,8 @@
 
 A shard gets only some of the threads, so that a slow key delays no other. Each depth in a chain of
 calls has limits of its own. With shared ones, handlers that wait for calls of their own could take
-all the threads that those calls need.
+all the threads that those calls need. Likewise, reads have their own where writes hold theirs at a
+gate; see `gates.py`.
 """
 
 import asyncio
@@ -18,13 +19,14 @@ class ThreadLimits:
 
     def __init__(self) -> None:
         self._limits: Final = weakref.WeakValueDictionary[
-            tuple[int, str | None], asyncio.Semaphore
+            tuple[int, bool, str | None], asyncio.Semaphore
         ]()
 
-    def turn(self, depth: int, key: str) -> Turn:
+    def turn(self, depth: int, key: str, *, passes_gate: bool = False) -> Turn:
         """Return one call's claim on a thread."""
-        of_shard = self._limits.setdefault((depth, key), asyncio.Semaphore(SHARD_THREADS_MAX))
-        of_all = self._limits.setdefault((depth, None), asyncio.Semaphore(THREADS_MAX))
+        limit = self._limits.setdefault
+        of_shard = limit((depth, passes_gate, key), asyncio.Semaphore(SHARD_THREADS_MAX))
+        of_all = limit((depth, passes_gate, None), asyncio.Semaphore(THREADS_MAX))
         return Turn(of_shard, of_all)
 
 

@@ -146,7 +146,7 @@ class MessageQueries:
         )
         update = statement(
             t"UPDATE shard_message SET claim_ms = {now} + {_CLAIM_MIN_MS}"
-            t" + CASE WHEN {now} - next_ms < {2 * _CLAIM_MAX_MS} THEN ({now} - next_ms) / 2"
+            t" + CASE WHEN {now} - next_ms < {4 * _CLAIM_MAX_MS} THEN ({now} - next_ms) / 4"
             t" ELSE {_CLAIM_MAX_MS} END WHERE status <> 'dead'"
         )
         if self._kind == "postgresql":
