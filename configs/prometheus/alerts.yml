@@ -325,6 +325,28 @@ groups:
         annotations:
           summary: "Sleeping keys in {{ $labels.namespace }} are over 5 minutes late."
           runbook: docs/runbook.md#shardcoordinatorwakeslate
+      - alert: ShardCoordinatorMessagesOverdue
+        # Waits 5 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="messages_overdue"}) == 1)
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="messages_overdue"}) == 1)[400s:5s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="messages_overdue"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorMessagesOverdue",alertstate="firing"}
+        labels: { severity: ticket }
+        annotations:
+          summary: "Messages or timers of {{ $labels.namespace }} are over 5 minutes late."
+          runbook: docs/runbook.md#shardcoordinatormessagesoverdue
+      - alert: ShardCoordinatorMessagesDead
+        # Waits 1 min.
+        expr: |-
+          (max by (job, cluster, namespace) (shard_coordinator_hold{kind="messages_dead"}) == 1)
+            and (count_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="messages_dead"}) == 1)[80s:1s]) > 60)
+          or last_over_time((max by (job, cluster, namespace) (shard_coordinator_hold{kind="messages_dead"}) == 1)[5m:5s])
+            and on (job, cluster, namespace) ALERTS{alertname="ShardCoordinatorMessagesDead",alertstate="firing"}
+        labels: { severity: ticket }
+        annotations:
+          summary: "Messages or timers of {{ $labels.namespace }} have failed for good."
+          runbook: docs/runbook.md#shardcoordinatormessagesdead
       - alert: ShardCoordinatorExecutorWarning
         # Waits 5 min.
         expr: |-

@@ -131,6 +131,8 @@ LEADER_GAUGES: Final[Definitions] = {
     "job_oldest_seconds": ("Age of the oldest work that a shard is running", _BY_NAMESPACE),
     "job_late_seconds": ("How long the most overdue scheduled run has waited", _BY_NAMESPACE),
     "wake_late_seconds": ("How long the most overdue sleeping key has waited", _BY_NAMESPACE),
+    "messages_overdue": ("Messages of `send` that have been due for over a minute", _BY_NAMESPACE),
+    "messages_dead": ("Messages of `send` that have failed for good", _BY_NAMESPACE),
     "shards_unmeasured": ("Shards with no load measurement yet", _BY_NAMESPACE),
     "shards_double_owned": ("Shards that two live executors report holding", _BY_NAMESPACE),
     "shards_held_astray": (

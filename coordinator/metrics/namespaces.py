@@ -18,6 +18,7 @@ from coordinator.core.placement.fleet_summary import (
 )
 from coordinator.core.planner import BlockedReason
 from coordinator.core.queries.conditions.health_checks import unhealthy_ages
+from coordinator.core.queries.conditions.messages import stuck_messages
 from coordinator.core.queries.conditions.model import Severity
 from coordinator.core.queries.conditions.table import CONDITIONS
 from coordinator.core.queries.conditions.wakes import wake_late_s
@@ -166,6 +167,9 @@ def add_health(families: MetricFamilies, view: LeaderView, at_ms: int) -> None:
     lateness = view.soft.jobs.lateness(view.now).values()
     families.add("job_late_seconds", max(lateness, default=0.0), name)
     families.add("wake_late_seconds", wake_late_s(view.namespace, at_ms), name)
+    messages = stuck_messages(view.soft)
+    families.add("messages_overdue", messages.overdue.count, name)
+    families.add("messages_dead", messages.dead.count, name)
 
 
 def _add_leases(

@@ -19,7 +19,7 @@ from coordinator.api.http.problems import Problem
 from coordinator.api.openapi.kit_records import SENT_TYPES, is_kit_record, sent_fields
 from coordinator.api.schemas.actions import DryRunResponse
 from shard_coordinator import views
-from shard_coordinator.wire import ports, protocol, requests, traffic
+from shard_coordinator.wire import messages, ports, protocol, requests, traffic
 from tests.api.responses import find_route
 from tests.api.sample_calls import SAMPLES
 
@@ -169,7 +169,7 @@ def test_every_view_is_exported():
 
 
 def test_every_record_of_the_kit_is_part_of_a_tested_message():
-    declared = VIEWS | records_declared_in(ports, protocol, requests, traffic)
+    declared = VIEWS | records_declared_in(messages, ports, protocol, requests, traffic)
     bases = {views.RequestsView}  # only its subclasses are sent
     assert declared == {kit for kit, _ in REQUESTS + RESPONSES} | bases
 

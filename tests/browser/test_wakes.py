@@ -1,5 +1,6 @@
 """The dashboard lists the sleeping keys, and says when each one wakes."""
 
+import itertools
 import time
 from datetime import datetime
 
@@ -9,6 +10,7 @@ from shard_coordinator import Operator, ShardRecord
 from tests.api.client import namespace_name, ready_node_and_client
 from tests.browser.page import BROWSER_MARKS, find_shard, read_commands, read_table, read_text
 from tests.browser.shell import run_as_shown
+from tests.waiting import until as wait_until
 
 pytestmark = BROWSER_MARKS
 
@@ -80,3 +82,28 @@ async def test_a_sleeping_key_is_suggested_even_if_it_is_not_listed(tab):
         await find_shard(tab, text)
         assert await read_text(tab, "#detail-near li") == key
         await tab.page.click("#detail-close")
+
+
+async def test_stuck_messages_are_listed_beside_the_wakes_until_their_repair(open_tab):
+    async with ready_node_and_client() as (_, api):
+        path = await api.create_namespace()
+        sequences = itertools.count(1)
+
+        async def report(**fields):
+            await api.heartbeat(path, "a", next(sequences), **fields)
+
+        async def shows(rows, **fields):
+            await report(**fields)
+            return [[*row.values()] for row in (await read_table(tab, "messages")).values()] == rows
+
+        await report()
+        tab = await open_tab(f"{api.base_url}/#ns={namespace_name(path)}")
+        dead, overdue = {"count": 2, "oldest": "<b>bad</b>"}, {"count": 70, "oldest": "late"}
+        rows = [["overdue", "70", "late"], ["dead", "2", "<b>bad</b>"]]
+        await wait_until(lambda: shows(rows, messages={"dead": dead, "overdue": overdue}), 30)
+        assert await tab.page.is_visible("#wakes-card + #messages-card")
+        assert "message list --database <url>" in await read_text(tab, "#holds")
+        await wait_until(lambda: shows(rows[1:], messages={"dead": dead}), 30)
+        await wait_until(lambda: shows([]), 30)
+        assert await tab.page.is_hidden("#messages-card")
+        assert tab.errors == []

@@ -186,6 +186,8 @@ SCENARIOS: Final = {
     "StartSlow": hold("slow_start", fires_after_minutes=0),
     "JobsLate": hold("jobs_late", fires_after_minutes=5),
     "WakesLate": hold("wakes_late", fires_after_minutes=5),
+    "MessagesOverdue": hold("messages_overdue", fires_after_minutes=5),
+    "MessagesDead": hold("messages_dead", fires_after_minutes=1),
     "ExecutorWarning": hold("executor_warning", fires_after_minutes=5),
     "MassFailure": Scenario(
         fires_after_minutes=0,

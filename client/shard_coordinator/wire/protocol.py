@@ -14,6 +14,7 @@ from typing import Final, Literal
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
+from shard_coordinator.wire.messages import MessagesReport
 from shard_coordinator.wire.ports import PortsReport
 from shard_coordinator.wire.requests import RequestsReport
 from shard_coordinator.wire.traffic import Traffic
@@ -190,6 +191,7 @@ class Heartbeat(Struct, frozen=True, omit_defaults=True):
     wants_probe: bool = False  # after `follows_crash`, until a shard has worked
     health: HealthReport | UnsetType = UNSET
     requests: RequestsReport | UnsetType = UNSET
+    messages: MessagesReport | UnsetType = UNSET
 
 
 class EpochRef(Struct, frozen=True):

@@ -52,6 +52,7 @@ from coordinator.core.placement.owned_loads import with_loaded_open
 from coordinator.core.planner import Incremental, ShardHold, ShardLoads, fleet_stats
 from coordinator.core.planner.pools import pooled_bound
 from coordinator.core.queries.blocked_executor import blocked_executor
+from coordinator.core.queries.conditions.messages import stuck_messages
 from coordinator.core.queries.conditions.wakes import why_wakes_wait
 from coordinator.core.queries.failures import error_text, group_by_error
 from coordinator.core.queries.shard_health import (
@@ -220,6 +221,7 @@ def _build_placement(
         parked=len(namespace.shards) - owned - unassigned,
         asleep=namespace.wakes.asleep_count,
         late_wakes_why=why_wakes_wait(namespace, fleet)[1],
+        messages=stuck_messages(soft),
         starting=health[Health.STARTING],
         failing=health[Health.FAILING],
         failing_shards=_failing_views(soft, failing),

@@ -15,7 +15,9 @@ from coordinator.core.failures.trackers.last_errors import ERROR_CHARS_MAX, one_
 from coordinator.core.model.reports import (
     HealthReport,
     HeartbeatRequest,
+    MessagesReport,
     RunningWork,
+    StuckReport,
     TrafficReport,
 )
 from coordinator.core.model.types import (
@@ -84,6 +86,8 @@ def _cleaned(body: HeartbeatRequest) -> HeartbeatRequest:
         changes["traffic"] = _traffic(body.traffic)
     if body.health is not None:
         changes["health"] = _health(body.health)
+    if (messages := body.messages) is not None:
+        changes["messages"] = MessagesReport(_stuck(messages.overdue), _stuck(messages.dead))
     if body.warning:
         changes["warning"] = one_line(body.warning, ERROR_CHARS_MAX)
     if body.notice:
@@ -93,6 +97,10 @@ def _cleaned(body: HeartbeatRequest) -> HeartbeatRequest:
 
 def _work(work: RunningWork) -> RunningWork:
     return replace(work, what=one_line(work.what, WORK_CHARS_MAX))
+
+
+def _stuck(report: StuckReport) -> StuckReport:
+    return replace(report, oldest=one_line(report.oldest, ERROR_CHARS_MAX))
 
 
 def _health(report: HealthReport) -> HealthReport:

@@ -4,6 +4,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from coordinator.api.schemas.data_plane import SchedulingStatus
 from coordinator.core.model.policy import BalancerMode
+from coordinator.core.model.reports import MessagesReport
 from shard_coordinator.views import (
     ExecutorRequestsView,
     HoldView,
@@ -145,6 +146,7 @@ class PlacementResponse(Struct, frozen=True, kw_only=True):
     parked: int  #: Number of parked shards.
     asleep: int  #: Number of keys that have ended and will wake. They are not in `shards`.
     late_wakes_why: str  #: Why any of them that is due is still asleep.
+    messages: MessagesReport  #: The overdue and the dead messages of `send`.
     starting: int  #: Number of assigned shards that have not started.
     failing: int  #: Number of failing shards.
     failing_shards: list[FailingShard]  #: Up to 100 of them, sorted by key.

@@ -213,6 +213,20 @@ class RequestsReport(Struct, frozen=True, forbid_unknown_fields=True):
     streams: Count = 0  #: Its open streams. Send it only after `accepts_diagnostics`.
 
 
+class StuckReport(Struct, frozen=True, order=True, gc=False, forbid_unknown_fields=True):
+    """The messages in one state, from and to the namespace."""
+
+    count: Count = 0  #: Their number. The client library counts up to 100,000 for each store.
+    oldest: str = ""  #: Describes the oldest for operators. The first 256 characters are kept.
+
+
+class MessagesReport(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
+    """The messages in the executors' database that have not taken effect in time."""
+
+    overdue: StuckReport = StuckReport()  #: Those that have been due for a minute, and are retried.
+    dead: StuckReport = StuckReport()  #: Those that have failed for good.
+
+
 class HealthReport(Struct, frozen=True, gc=False, forbid_unknown_fields=True):
     """The results of a program's own health check. Without any field, it has no result yet."""
 
@@ -319,6 +333,8 @@ class HeartbeatRequest(Struct, frozen=True, kw_only=True, forbid_unknown_fields=
     """In every heartbeat of an executor that has a health check."""
     requests: RequestsReport | None = None
     """Send it in every heartbeat once a shard has served one."""
+    messages: MessagesReport | None = None
+    """In every heartbeat while any is stuck, but only after `accepts_diagnostics`."""
     last_held: dict[ShardKey, Epoch] = {}  #: Epochs of shards stopped because the lease expired.
     lease_ttl_s: LeaseSeconds | None = None
     """The value from the last response. A cluster that lost its state waits this long before it

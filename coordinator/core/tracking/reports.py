@@ -5,7 +5,7 @@ from collections.abc import Collection, Mapping, Sequence
 from typing import Final
 
 from coordinator.core.failures.trackers.tasks import TaskFailureTracker
-from coordinator.core.model.reports import HeldShard
+from coordinator.core.model.reports import HeldShard, MessagesReport
 from coordinator.core.model.shard import ShardState
 from coordinator.core.model.types import ExecutorStatus
 from coordinator.core.ownership.trackers.strays import StrayTracker
@@ -58,6 +58,8 @@ class ExecutorReports:
         """`Heartbeat.warning` of the executors that have one."""
         self.notices: dict[str, str] = {}
         """Likewise, `Heartbeat.notice`."""
+        self.messages: dict[str, MessagesReport] = {}
+        """Likewise, `Heartbeat.messages`."""
         self.unused: dict[str, UnusedShards] = {}
         self.read_s: dict[str, float] = {}
         """How long the leader took to read each executor's last shard list."""
@@ -114,14 +116,7 @@ class ExecutorReports:
         """Record the fields that do not depend on the shard list."""
         body = heartbeat.body
         self.stopping[heartbeat.executor] = body.stopping
-        if body.warning:
-            self.warnings[heartbeat.executor] = body.warning
-        else:
-            self.warnings.pop(heartbeat.executor, None)
-        if body.notice:
-            self.notices[heartbeat.executor] = body.notice
-        else:
-            self.notices.pop(heartbeat.executor, None)
+        self._record_problems(heartbeat)
         if heartbeat.profile.status is ExecutorStatus.LEAVING:
             self.leaving.add((heartbeat.executor, body.incarnation))
         if body.process is not None:
@@ -142,6 +137,21 @@ class ExecutorReports:
             self.declared_capacity.add(heartbeat.executor)
         else:
             self.declared_capacity.discard(heartbeat.executor)
+
+    def _record_problems(self, heartbeat: Heartbeat) -> None:
+        body = heartbeat.body
+        if body.warning:
+            self.warnings[heartbeat.executor] = body.warning
+        else:
+            self.warnings.pop(heartbeat.executor, None)
+        if body.notice:
+            self.notices[heartbeat.executor] = body.notice
+        else:
+            self.notices.pop(heartbeat.executor, None)
+        if body.messages is not None:
+            self.messages[heartbeat.executor] = body.messages
+        elif self.messages:
+            self.messages.pop(heartbeat.executor, None)
 
     def _can_wait(self, namespace: NamespaceState, heartbeat: Heartbeat) -> bool:
         """Whether to skip the loads of a late heartbeat, which take most of its time.
@@ -191,6 +201,7 @@ class ExecutorReports:
         self.connected.pop(executor, None)
         self.warnings.pop(executor, None)
         self.notices.pop(executor, None)
+        self.messages.pop(executor, None)
         self.unused.pop(executor, None)
         self.read_s.pop(executor, None)
         self._recorded_at.pop(executor, None)

@@ -18,6 +18,7 @@ import { PlacementMap } from "./map.js";
 import { busiest, showNamespaces } from "./namespaces.js";
 import { recordReport, showNodes } from "./nodes.js";
 import { atOwners } from "./owners.js";
+import { showMessages } from "./messages.js";
 import { showParked } from "./parked.js";
 import { showPools } from "./pools.js";
 import { LIVE_MS, Readings } from "./readings.js";
@@ -81,6 +82,7 @@ const VIEWS = {
     showFailing(placement ?? { errors: [], failing: 0 }, open);
     showFindings(placement, open);
     requests.show(placement);
+    showMessages(placement?.messages);
     showPools(placement?.pools ?? [], open);
     drawDrains();
     drawCalculations();

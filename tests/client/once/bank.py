@@ -113,6 +113,7 @@ class Bank:
     async def delivered(self, within_s=60):
         await self.cluster.until(lambda: not self.column("id"), within_s=within_s)
 
-    async def problem(self, name="a"):
-        """Return what operators are told of the executor's messages."""
-        return (await self.cluster.operator().executor("test", name)).problem
+    async def problem(self, namespace="test"):
+        """Return what operators are told of the namespace's messages."""
+        holds = (await self.cluster.operator().balance(namespace)).holds
+        return " ".join(hold.message for hold in holds if hold.kind.startswith("messages_"))

@@ -296,7 +296,7 @@ async def test_a_sender_without_handlers_reports_a_stuck_message_after_a_restart
     await start("b")
     await first.leave()
     await bank.cluster.advance(100)
-    assert "other/bob in shard_state" in await bank.problem("b")
+    assert "other/bob in shard_state" in await bank.problem()
     await bank.cluster.create_namespace("other")
     await bank.add("c", namespace="other")
     await bank.delivered(within_s=2)

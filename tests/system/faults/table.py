@@ -421,6 +421,15 @@ async def a_key_is_due_without_an_executor(site):
     await site.operator.import_shards("reminders", [ShardRecord("ann", asleep_until_ms=1)])
 
 
+@reminder("MessagesOverdue", "MessagesDead")
+async def messages_are_stuck(site):
+    await site.start_fleet(1, balancer={"mode": "off"})
+    sequences, stuck = itertools.count(1), {"count": 1, "oldest": "'credit' for bank/bob"}
+    fields = {"messages": {"overdue": stuck, "dead": stuck}}
+    site.repeat(lambda: send_heartbeat(site, next(sequences), {}, **fields), 0.5)
+    await site.wait_for_series("messages_dead.* 1")
+
+
 @reminder("DrainLeftOver", "PauseLeftOver", minutes=24 * 60 + 10)
 async def drain_and_pause_are_forgotten(site):
     await site.start_fleet(2)

@@ -34,6 +34,7 @@ COMMANDS: Final = {
     "mass-failure": Entry(
         "mass_failure:mass_failure", "Manage failover when many executors are unresponsive."
     ),
+    "message": Entry("messages:message", "List, retry and drop the stuck messages of `send`."),
     "namespace": Entry("namespaces:namespace", "Manage namespaces and their policies."),
     "pool": Entry("pools:pool", "Reserve executors for certain shards, and see which shards wait."),
     "run": Entry(

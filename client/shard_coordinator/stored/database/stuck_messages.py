@@ -43,10 +43,15 @@ class Stuck(NamedTuple):
 
 
 class StuckMessages:
-    """Those from or to a store. Without a table or a namespace, it concerns all of them."""
+    """Those from or to a store. Without a table or a method, it concerns all of them."""
 
     def __init__(
-        self, connection: Connection, kind: str, table: str | None, namespace: str | None
+        self,
+        connection: Connection,
+        kind: str,
+        table: str | None,
+        namespace: str,
+        method: str | None = None,
     ) -> None:
         self._connection: Final = connection
         self._kind: Final = kind
@@ -58,7 +63,10 @@ class StuckMessages:
             )
         )
         # As a plain condition, it could make the planner read all of the store's messages.
-        self._is_own: Final = statement(t"CASE WHEN {joined(' OR ', sides)} THEN 1 ELSE 0 END = 1")
+        self._is_own: Final = statement(
+            t"CASE WHEN ({joined(' OR ', sides)}) AND {_equals('method', method)}"
+            t" THEN 1 ELSE 0 END = 1"
+        )
 
     def count(self, *, is_dead: bool) -> Stuck:
         """Count the dead messages, or the others that were due over `OVERDUE_S` ago."""
@@ -87,6 +95,11 @@ class StuckMessages:
             t" WHERE {is_stuck} AND {self._is_own} ORDER BY due_ms, id LIMIT {limit}"
         )
 
+    def dead_among(self, ids: Sequence[str]) -> list[str]:
+        """Return those that are dead."""
+        query = statement(t"SELECT id FROM shard_message WHERE {self._is_dead(ids)}")
+        return [text_of(one) for (one,) in self._connection.query("id", query)]
+
     def retry(self, ids: Sequence[str]) -> int:
         """Make those that are dead due now, as if they were new. Return how many."""
         now = now_ms(self._connection)
@@ -103,12 +116,11 @@ class StuckMessages:
         return self._change_dead(Statement("DELETE FROM shard_message"), ids)
 
     def _change_dead(self, change: Statement, ids: Sequence[str]) -> int:
-        if not ids:
-            return 0
+        return self._connection.execute(*statement(t"{change} WHERE {self._is_dead(ids)}"))
+
+    def _is_dead(self, ids: Sequence[str]) -> Statement:
         is_chosen = self._connection.is_among("id", ids)
-        return self._connection.execute(
-            *statement(t"{change} WHERE {is_chosen} AND status = 'dead' AND {self._is_own}")
-        )
+        return statement(t"{is_chosen} AND status = 'dead' AND {self._is_own}")
 
 
 def _equals(column: str, value: str | None) -> Statement:

@@ -15,6 +15,7 @@ from coordinator.core.queries.conditions import (
     failed_jobs,
     health_checks,
     imports,
+    messages,
     vanished,
     wakes,
 )
@@ -133,6 +134,26 @@ CONDITIONS: Final = (
         remedies={
             "wakes_full": "See `{ctl} shard wakes`. Let `wake_in` return None for keys without"
             " work, or divide the keys among several namespaces."
+        },
+    ),
+    Condition(
+        "messages_overdue",
+        messages.overdue_messages,
+        Severity.NOTICE,
+        Alert("MessagesOverdue", "ticket", for_minutes=5),
+        {
+            "messages_overdue": "Fix the error, or start the receiver's executors: see `{ctl}"
+            " message list --database URL`. The messages are retried."
+        },
+    ),
+    Condition(
+        "messages_dead",
+        messages.dead_messages,
+        Severity.NOTICE,
+        Alert("MessagesDead", "ticket", for_minutes=1),
+        {
+            "messages_dead": "See `{ctl} message list --database URL`. Fix the error, and run"
+            " `{ctl} message retry ID --database URL`, or `drop` instead of `retry`."
         },
     ),
     Condition(
