@@ -10,6 +10,8 @@ batch has one caller, and all keys. Blocking callers are threads.
 A saved change is answered after PostgreSQL has synced it. `ask` changes a value in a `SqlStore`,
 and its rival runs a prepared UPDATE with asyncpg, on a connection for each caller. Neither uses TLS
 to the database, whose CPU is included. The run fails unless the database has every answered change.
+
+`--streams` names the kinds of stream to measure. Without a name, none is.
 """
 
 import asyncio
@@ -25,6 +27,8 @@ from typing import Any, Final, NamedTuple
 
 from bench.baselines.installed import REDIS
 from bench.calls.contenders import Contender, Site
+from bench.calls.stream_ends import Plan
+from bench.calls.streams import KINDS, measure_streams
 from bench.cli import Result, add_rounds_option, make_parser, positive_int, run_benchmark
 from bench.samples import Samples
 from bench.web.stores import read_saved_counts
@@ -143,6 +147,7 @@ async def measure(
     rounds: int,
     seconds: float,
     key_count: int,
+    streams: Sequence[str] = (),
 ) -> Result:
     keys, tables, saved_count = [str(number) for number in range(key_count)], Tables(), 0
     names = [name for name in only if any(name in one.contenders for one in workloads)]
@@ -164,9 +169,17 @@ async def measure(
         found_count = 0
         if saved_count:
             found_count = sum(read_saved_counts(await site.postgresql()).values())
+        found = (
+            {"calls": tables.ratios.to_table(), "calls-costs": tables.costs.to_table("CPU in µs")}
+            if workloads
+            else {}
+        )
+        if streams:
+            plan = Plan(rounds, items=math.ceil(25 * seconds), open_streams=10 * key_count)
+            found["streams"] = await measure_streams(servers, streams, plan)
     failure = f"{saved_count:,} changes were answered, but PostgreSQL has {found_count:,}"
     return Result(
-        {"calls": tables.ratios.to_table(), "calls-costs": tables.costs.to_table("CPU in µs")},
+        found,
         failures=[] if found_count == saved_count else [failure],
         notes=[REDIS.caption_note()],
     )
@@ -177,8 +190,9 @@ def main(argv: Sequence[str]) -> int:
     add_rounds_option(parser, default=5)
     parser.add_argument("--seconds", type=float, default=0.8, help="of each turn; default 0.8")
     parser.add_argument("--keys", type=positive_int, default=1000, help="default 1000")
-    parser.add_argument("--workloads", nargs="+", choices=WORKLOADS, default=list(WORKLOADS))
+    parser.add_argument("--workloads", nargs="*", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--only", nargs="+", choices=CONTENDERS, default=list(CONTENDERS))
+    parser.add_argument("--streams", nargs="*", choices=KINDS, default=list(KINDS))
     args = parser.parse_args(argv)
     run = partial(
         measure,
@@ -187,5 +201,6 @@ def main(argv: Sequence[str]) -> int:
         rounds=args.rounds,
         seconds=args.seconds,
         key_count=args.keys,
+        streams=args.streams,
     )
     return run_benchmark(run, as_json=args.json)

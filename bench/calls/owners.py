@@ -118,7 +118,12 @@ async def serve_grpc(_name: str, port: int) -> None:
         return count(request[0])
 
     read = msgspec.msgpack.Decoder(tuple[str, Put]).decode
-    methods = {"Put": grpc.unary_unary_rpc_method_handler(add, read, encode)}
+    await run_grpc(port, {"Put": grpc.unary_unary_rpc_method_handler(add, read, encode)})
+
+
+async def run_grpc(port: int, methods: dict[str, Any]) -> None:
+    import grpc
+
     # By default, it would reject some calls of 1,000 callers.
     limits = [(f"grpc.server.max_pending_requests{end}", 10**5) for end in ("", "_hard_limit")]
     handlers = [grpc.method_handlers_generic_handler("Keys", methods)]

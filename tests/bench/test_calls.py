@@ -54,3 +54,15 @@ async def test_a_change_that_the_database_lacks_fails_the_run(tmp_path, monkeypa
     monkeypatch.setattr(command, "read_saved_counts", lambda store: read(store) | {"0": 0})
     (failure,) = (await measure(tmp_path, ["saved"])).failures
     assert "changes were answered, but PostgreSQL has" in failure
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+@pytest.mark.skipif(not REDIS.is_installed, reason="needs Redis")
+async def test_every_kind_of_stream_is_measured(tmp_path):
+    pytest.importorskip("grpc")
+    size = {"rounds": 1, "seconds": 0.05, "key_count": 20}
+    result = await command.measure(tmp_path, [], [], streams=list(command.KINDS), **size)
+    lines = result.tables["streams"].lines
+    assert [line[0] for line in lines] == list(command.KINDS.values())
+    assert all(float(line[1].split()[0].replace(",", "")) > 0 for line in lines)
