@@ -1,11 +1,13 @@
 """Real workers of the last release and of this one call each other, as in a rolling deploy."""
 
 import asyncio
+import contextlib
 import json
 import sys
 
 import pytest
 
+from shard_coordinator import CallRefused, Router, Stream
 from tests.compat import released_call_worker
 from tests.compat.released_programs import script_command
 from tests.system.cluster import NodeProcesses
@@ -32,6 +34,12 @@ AS_BEFORE = EXACT | {
 }
 
 
+@contextlib.contextmanager
+def add_metadata(call):
+    call.metadata["id"] = "r1"
+    yield
+
+
 async def output_of(*command):
     process = await asyncio.create_subprocess_exec(*command, stdout=asyncio.subprocess.PIPE)
     output, _ = await process.communicate()
@@ -53,3 +61,7 @@ async def test_both_releases_call_and_are_called(tmp_path, processes, release_di
             assert seen == (EXACT if caller == owner else AS_BEFORE), (caller, owner)
             if caller == "old":
                 assert (tmp_path / "new.log").read_text().count("call_field_dropped") == 1
+        async with Router(url, namespace="old", interceptors=[add_metadata]) as router:
+            assert await router.ask("a", released_call_worker.echo, b"x") == b"x"
+            with pytest.raises(CallRefused):
+                await anext(router.stream("a", Stream[bytes, bytes]("echo"), b"x"))

@@ -16,6 +16,7 @@ from shard_coordinator import (
     Method,
     Overloaded,
     Router,
+    Stream,
     TimedOut,
     Unavailable,
     blocking,
@@ -53,6 +54,30 @@ async def test_blocking_handlers_call_each_other_with_the_fewest_threads(cluster
     results = await asyncio.to_thread(program)
     assert results.values == {"x": "xyx", "y": "yxy"}
     assert results.errors["z"].account == "z"
+
+
+@pytest.mark.asyncio(loop_scope="session")
+async def test_a_blocking_reader_ends_its_generator_with_break(cluster, namespace):
+    numbers, has_ended = Stream[int, int]("numbers"), threading.Event()
+
+    def program():
+        executor = blocking.Executor(cluster.endpoints, namespace=namespace)
+
+        @executor.serve(numbers)
+        async def on_numbers(_shard, count):
+            try:
+                for number in range(count):
+                    yield number
+            finally:
+                has_ended.set()
+
+        with executor, blocking.Router(cluster.endpoints, namespace=namespace) as router:
+            for _ in router.stream("k", numbers, 1000):
+                break
+            assert has_ended.wait(PATIENCE_S)
+            return list(router.stream("k", numbers, 3))
+
+    assert await asyncio.to_thread(program) == [0, 1, 2]
 
 
 @pytest.mark.usefixtures("one_thread")

@@ -23,6 +23,10 @@ WRONG_LINES = {
     "requests of another type": "blocking.Router(namespace='n').ask_many({'k': 5}, size)",
     "a handler of another request": "Executor(namespace='n').serve(size)(of_bytes)",
     "a handler with another response": "Executor(namespace='n').serve(size)(to_text)",
+    "a stream in `ask`": "blocking.Router(namespace='n').ask('k', sizes, 'text')",
+    "a method in `stream`": "router.stream('k', size, 'text')",
+    "a stream's request of another type": "router.stream('k', sizes, 5)",
+    "a stream's handler that returns": "Executor(namespace='n').serve(sizes)(to_text)",
 }
 
 
@@ -49,7 +53,8 @@ def test_user_code_is_strictly_typed():
 
 def test_type_errors_are_reported(tmp_path):
     head = [
-        "from shard_coordinator import Executor, Method, Router, Shard, blocking",
+        "from shard_coordinator import Executor, Method, Router, Shard, Stream, blocking",
+        "sizes = Stream[str, int]('sizes')",
         "size = Method[str, int]('size')",
         "async def of_bytes(shard: Shard, request: bytes) -> int: return 0",
         "async def to_text(shard: Shard, request: str) -> str: return ''",

@@ -23,6 +23,7 @@ from shard_coordinator import (
     Shard,
     ShardParked,
     SqlStore,
+    Stream,
     Switchboard,
     blocking,
     shard_for,
@@ -223,6 +224,18 @@ class Deposit:
 
 
 deposit = Method[Deposit, Poll]("deposit", raises=(KeyError,))
+
+
+polls = Stream[int, Poll]("polls", read_only=True, resume=lambda seen, _poll: seen + 1)
+
+
+async def use_streams(executor: Executor[Poll], router: Router, plain: blocking.Router) -> None:
+    @executor.serve(polls)
+    async def on_polls(_shard: Shard, _seen: int, state: Poll) -> AsyncIterator[Poll]:
+        yield state
+
+    assert_type(await anext(router.stream("ann", polls, 0)), Poll)
+    assert_type(next(plain.stream("ann", polls, 0)), Poll)
 
 
 async def use_calls(executor: Executor[Poll], router: Router, plain: blocking.Router) -> None:
