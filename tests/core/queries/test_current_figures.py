@@ -51,11 +51,11 @@ def test_an_executor_that_a_drain_has_made_the_coldest_needs_no_relief():
 
 def test_shards_that_have_not_arrived_do_not_make_an_executor_hot():
     world = world_with_blocked_e1()
-    plan, keys = world.soft_state.balancer.last_pass, world.keys_owned_by("e2")
-    world.load_of = lambda key: 2.0 if key in world.namespace.pinned else 5.0
-    world.run_until(lambda _: world.fleet_totals().loads["e3"] > 7, within_s=3600)
-    for key in world.keys_owned_by("e2"):
-        apply_ok(world.state, cmd.move(key, "e1"))
+    plan, keys = world.soft_state.balancer.last_pass, world.keys_owned_by("e3")
+    world.load_of = lambda key: 2.0 if key in world.namespace.pinned else 20.0
+    world.run_until(lambda _: world.fleet_totals().loads["e3"] > 12, within_s=600)
+    for key in keys:
+        apply_ok(world.state, cmd.move_shard(key, "e1"))
     world.soft_state.balancer.last_pass = plan
-    assert len(world.namespace.incoming("e1")) == len(keys)
+    assert world.fleet_totals().loads["e1"] > 18
     assert unrelieved(world) == []

@@ -308,9 +308,10 @@ class Slots:
 
 
 def _note_refusal(request: SlotRequest, scope: Scope) -> None:
-    if request.outcome is Outcome.OVERLOADED:
+    outcome = request.outcome
+    if outcome is Outcome.OVERLOADED:
         record_of(scope).refusal = "the worker had no slot for it (max_concurrent_requests)"
-    elif request.outcome is Outcome.CLIENT_LEFT:
+    elif outcome is Outcome.CLIENT_LEFT:
         record_of(scope).refusal = caller_left(lease_now_s() - request.arrived_at)
 
 
