@@ -20,7 +20,8 @@ COUNTS = {
     "shards_reserved", "shards_pinned", "shards_parked_for_poison", "shards_suspected_of_poison",
     "shards_double_owned", "shards_held_astray", "shards_unmeasured", "executor_shards",
     "drains", "handoffs_open", "worker_keys", "workers_cut_off", "workers_unreachable",
-    "worker_running_requests", "worker_waiting_requests", "shards_asleep",
+    "worker_running_requests", "worker_waiting_requests", "shards_asleep", "messages_overdue",
+    "messages_dead", "executor_open_streams",
 }  # fmt: skip
 FLAGS = {
     "raft_is_leader", "raft_has_quorum", "raft_is_quarantined", "raft_disk_fault", "mass_failure",

@@ -68,6 +68,7 @@ def test_every_metric_has_a_panel_unless_it_is_listed_as_an_exception() -> None:
         "handoffs", "claims", "log_lines", "plan_seconds", "http_connections_held_back",
         "shards_waiting", "pool_executors_needed", "shards_ended", "state_has_diverged",
         "state_is_outvoted", "cpu_limit_cores", "hold_affects_few", "unhealthy_longest_seconds",
+        "messages_overdue", "messages_dead", "executor_open_streams",
     }  # fmt: skip
 
 

@@ -93,6 +93,7 @@ def test_the_list_of_read_commands_is_complete():
     exempt = {
         "backup save",
         "backup verify",
+        "message list",
         "pool show",
         "shard export",
         "shard lookup",

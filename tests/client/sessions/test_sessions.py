@@ -21,6 +21,7 @@ READ_ONLY = {
     *("capacity", "check", "completion", "decision", "history", "list", "lookup", "plan", "show"),
     *("dashboard", "status", "use", "verify", "version", "wait", "wakes", "watch", "what-if"),
     "run",  # an executor, or a job: neither changes the cluster's facts
+    *("drop", "retry"),  # of messages, which are only in the service's database
 }
 
 
