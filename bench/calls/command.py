@@ -11,7 +11,10 @@ A saved change is answered after PostgreSQL has synced it. `ask` changes a value
 and its rival runs a prepared UPDATE with asyncpg, on a connection for each caller. Neither uses TLS
 to the database, whose CPU is included. The run fails unless the database has every answered change.
 
-`--streams` names the kinds of stream to measure. Without a name, none is.
+With `once`, each call has a new ID. The rival's transaction inserts that ID, and runs the UPDATE.
+
+`--streams` and `--messages` name the kinds to measure. Without a name, none is. For each of
+`--keys`, 100 messages are due at once, for keys that are `running` or `new`, or 1,000 `waiting`.
 """
 
 import asyncio
@@ -19,6 +22,7 @@ import contextlib
 import itertools
 import math
 import time
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -27,6 +31,7 @@ from typing import Any, Final, NamedTuple
 
 from bench.baselines.installed import REDIS
 from bench.calls.contenders import Contender, Site
+from bench.calls.messages import MESSAGE_KINDS, measure_messages
 from bench.calls.stream_ends import Plan
 from bench.calls.streams import KINDS, measure_streams
 from bench.cli import Result, add_rounds_option, make_parser, positive_int, run_benchmark
@@ -49,6 +54,8 @@ CONTENDERS: Final[dict[str, tuple[str, Callable[[Site], Awaitable[Contender]]]]]
     "pipeline": ("A Redis pipeline", partial(Site.redis, is_batch=True)),
     "saved": ("`ask`, with a `SqlStore`", Site.ask_and_save),
     "update": ("An `UPDATE` for each", Site.update),
+    "once": ("`ask`, with `once`", Site.ask_once),
+    "transaction": ("A transaction for each", Site.transaction),
 }
 """The label of each, and the function that starts it."""
 
@@ -70,6 +77,7 @@ WORKLOADS: Final = {
     "large": Workload("100 KB, 64 callers", 64, 100_000, _SINGLE),
     "batch": Workload("100 B, a batch", 1, 100, ("many", "pipeline", "blocking-many", "receive")),
     "saved": Workload("A saved change, 64 callers", 64, 100, ("saved", "update")),
+    "once": Workload("With `once`, 64 callers", 64, 100, ("once", "transaction")),
 }
 
 
@@ -148,13 +156,14 @@ async def measure(
     seconds: float,
     key_count: int,
     streams: Sequence[str] = (),
+    messages: Sequence[str] = (),
 ) -> Result:
-    keys, tables, saved_count = [str(number) for number in range(key_count)], Tables(), 0
+    keys, tables, answered = [str(number) for number in range(key_count)], Tables(), Counter[str]()
     names = [name for name in only if any(name in one.contenders for one in workloads)]
     async with run_servers(folder) as servers, contextlib.AsyncExitStack() as stack:
         await servers.start_dev_node()
         site = Site(servers, stack, keys)
-        if not {"saved", "update"}.isdisjoint(names):
+        if messages or not {"saved", "update", "once", "transaction"}.isdisjoint(names):
             await site.postgresql()
         contenders = {name: await CONTENDERS[name][1](site) for name in names}
         for number, workload in itertools.product(range(rounds + 1), workloads):
@@ -163,12 +172,14 @@ async def measure(
                 for name, contender in contenders.items()
                 if name in workload.contenders
             }
-            saved_count += turns["saved"].calls if "saved" in turns else 0
+            answered.update({name: turns[name].calls for name in turns.keys() & {"saved", "once"}})
             if number:  # the first round opens the connections, and loads the keys
                 tables.add_round(workload, turns)
-        found_count = 0
-        if saved_count:
-            found_count = sum(read_saved_counts(await site.postgresql()).values())
+        failures = [
+            f"{count:,} changes were answered, but PostgreSQL has {saved:,}"
+            for name, count in answered.items()
+            if (saved := sum(read_saved_counts(await site.postgresql(), name).values())) != count
+        ]
         found = (
             {"calls": tables.ratios.to_table(), "calls-costs": tables.costs.to_table("CPU in µs")}
             if workloads
@@ -177,12 +188,10 @@ async def measure(
         if streams:
             plan = Plan(rounds, items=math.ceil(25 * seconds), open_streams=10 * key_count)
             found["streams"] = await measure_streams(servers, streams, plan)
-    failure = f"{saved_count:,} changes were answered, but PostgreSQL has {found_count:,}"
-    return Result(
-        found,
-        failures=[] if found_count == saved_count else [failure],
-        notes=[REDIS.caption_note()],
-    )
+        if messages:
+            database = await site.postgresql()
+            found["messages"] = await measure_messages(servers, database, messages, key_count)
+    return Result(found, failures=failures, notes=[REDIS.caption_note()])
 
 
 def main(argv: Sequence[str]) -> int:
@@ -193,6 +202,7 @@ def main(argv: Sequence[str]) -> int:
     parser.add_argument("--workloads", nargs="*", choices=WORKLOADS, default=list(WORKLOADS))
     parser.add_argument("--only", nargs="+", choices=CONTENDERS, default=list(CONTENDERS))
     parser.add_argument("--streams", nargs="*", choices=KINDS, default=list(KINDS))
+    parser.add_argument("--messages", nargs="*", choices=MESSAGE_KINDS, default=MESSAGE_KINDS)
     args = parser.parse_args(argv)
     run = partial(
         measure,
@@ -202,5 +212,6 @@ def main(argv: Sequence[str]) -> int:
         seconds=args.seconds,
         key_count=args.keys,
         streams=args.streams,
+        messages=args.messages,
     )
     return run_benchmark(run, as_json=args.json)

@@ -5,6 +5,7 @@ import contextlib
 import itertools
 import ssl
 import time
+import uuid
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -14,7 +15,7 @@ import aiohttp
 import msgspec
 
 from bench.baselines.installed import REDIS
-from bench.calls.owners import CERTIFICATE, HOST, PRIVATE_KEY, Put, encode, put
+from bench.calls.owners import CERTIFICATE, HOST, PRIVATE_KEY, Put, encode, put, put_once
 from bench.web.stores import RunningStore, Store, require_redis, running_store
 from shard_coordinator import Misdirected, Operator, Owner, Router, blocking
 from tests.ports import free_port
@@ -24,6 +25,8 @@ from tests.rig.web_servers import WAIT_S, Servers, wait_for_port
 
 CONNECTIONS: Final = 64  # to Redis and to PostgreSQL
 _LARGE_BYTES: Final = 16 << 10
+_UPDATE: Final = "UPDATE counts SET count = count + 1 WHERE key = $1 RETURNING count"
+_INSERT_ID: Final = "INSERT INTO ids VALUES ($1, $2) ON CONFLICT DO NOTHING RETURNING 1"
 _decode: Final = msgspec.msgpack.Decoder().decode
 
 
@@ -44,6 +47,7 @@ class Site:
     ) -> None:
         self.keys: Final = keys
         self._database: RunningStore | None = None
+        self._pool: Any = None
         self._servers: Final = servers
         self._stack: Final = stack
         self._ports: Final[dict[str, int]] = {}
@@ -106,6 +110,15 @@ class Site:
         database = await self.postgresql()
         owner = await self.ask("saved", STORE_URL=database.url)
         return Contender(owner.call, lambda: owner.server_cpu_s() + tree_cpu_s(database.pids))
+
+    async def ask_once(self) -> Contender:
+        database = await self.postgresql()
+        router = await self._router("once", STORE_URL=database.url)
+        owner_cpu_s = self._cpu_clock("once")
+        return Contender(
+            lambda key, value: router.ask(key, put_once, Put(value), id=uuid.uuid4().hex),
+            lambda: owner_cpu_s() + tree_cpu_s(database.pids),
+        )
 
     async def blocking_ask(self, *, is_batch: bool = False) -> Contender:
         await self._router("calls")
@@ -213,24 +226,40 @@ class Site:
         client = self._stack.enter_context(Redis(**await self._redis_options()))
         return Contender(partial(_command, client), self._cpu_clock("redis"), is_blocking=True)
 
-    async def update(self) -> Contender:
+    async def _sql_pool(self) -> Any:
+        """The rivals share it, because PostgreSQL allows only 100 connections."""
         import asyncpg
 
         async def skip_reset(_connection: object) -> None:
             """Replaces the query with which the pool would reset a connection after each use."""
 
-        database = await self.postgresql()
-        sizes = {"min_size": CONNECTIONS, "max_size": CONNECTIONS}
-        pool = await self._stack.enter_async_context(
-            asyncpg.create_pool(database.url, reset=skip_reset, **sizes)
-        )
-        await pool.execute("CREATE TABLE counts (key TEXT PRIMARY KEY, count BIGINT)")
-        rows = zip(self.keys, itertools.repeat(0))
-        await pool.executemany("INSERT INTO counts VALUES ($1, $2)", rows)
-        update = "UPDATE counts SET count = count + 1 WHERE key = $1 RETURNING count"
-        return Contender(
-            lambda key, _value: pool.fetchval(update, key), partial(tree_cpu_s, database.pids)
-        )
+        if self._pool is None:
+            url, sizes = (
+                (await self.postgresql()).url,
+                {"min_size": CONNECTIONS, "max_size": CONNECTIONS},
+            )
+            pool = self._pool = await self._stack.enter_async_context(
+                asyncpg.create_pool(url, reset=skip_reset, **sizes)
+            )
+            await pool.execute("CREATE TABLE counts (key TEXT PRIMARY KEY, count BIGINT)")
+            await pool.execute("CREATE TABLE ids (key TEXT, id TEXT, PRIMARY KEY (key, id))")
+            rows = zip(self.keys, itertools.repeat(0))
+            await pool.executemany("INSERT INTO counts VALUES ($1, $2)", rows)
+        return self._pool
+
+    async def update(self) -> Contender:
+        pool, cpu_s = await self._sql_pool(), partial(tree_cpu_s, (await self.postgresql()).pids)
+        return Contender(lambda key, _value: pool.fetchval(_UPDATE, key), cpu_s)
+
+    async def transaction(self) -> Contender:
+        pool, cpu_s = await self._sql_pool(), partial(tree_cpu_s, (await self.postgresql()).pids)
+
+        async def call(key: str, _value: bytes) -> None:
+            async with pool.acquire() as connection, connection.transaction():
+                if await connection.fetchval(_INSERT_ID, key, uuid.uuid4().hex):
+                    await connection.fetchval(_UPDATE, key)
+
+        return Contender(call, cpu_s)
 
 
 def _command(redis: Any, key: str, value: bytes) -> Any:

@@ -28,6 +28,7 @@ class Put(msgspec.Struct, array_like=True):
 
 
 put: Final = Method[Put, int]("put")
+put_once: Final = Method[Put, int]("put", once=True)
 encode: Final = msgspec.msgpack.Encoder().encode
 _counts: Final = Counter[str]()
 
@@ -56,11 +57,11 @@ async def serve_calls(name: str, _port: int, recorder: LoadRecorder | None = Non
     await run(executor)
 
 
-async def serve_saved_calls(name: str, _port: int) -> None:
-    store = SqlStore(os.environ["STORE_URL"], default=lambda: {"count": 0})
+async def serve_saved_calls(name: str, _port: int, method: Method[Put, int] = put) -> None:
+    store = SqlStore(os.environ["STORE_URL"], table=name, default=lambda: {"count": 0})
     executor = Executor(namespace=name, name="owner", state=store)
 
-    @executor.serve(put)
+    @executor.serve(method)
     async def add(_shard: Shard, _request: Put, state: dict[str, int]) -> int:
         state["count"] += 1
         return state["count"]
@@ -140,6 +141,7 @@ _SERVERS: Final[dict[str, Callable[[str, int], Awaitable[None]]]] = {
     "calls": serve_calls,
     "recorded": lambda name, port: serve_calls(name, port, LoadRecorder()),
     "saved": serve_saved_calls,
+    "once": lambda name, port: serve_saved_calls(name, port, put_once),
     "http": serve_http,
     "grpc": serve_grpc,
 }

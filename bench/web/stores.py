@@ -88,9 +88,9 @@ def _running_postgresql() -> Iterator[RunningStore]:
             yield RunningStore(url, [int((folder / "data/postmaster.pid").read_text().split()[0])])
 
 
-def read_saved_counts(store: RunningStore) -> dict[str, int]:
+def read_saved_counts(store: RunningStore, table: str = "shard_state") -> dict[str, int]:
     """Return the count of each key in the table of a `SqlStore`."""
-    rows = _query(store.url, "SELECT state_key, value FROM shard_state")
+    rows = _query(store.url, f"SELECT state_key, value FROM {table}")  # noqa: S608
     return {key: json.loads(value)["count"] for key, value in rows}
 
 

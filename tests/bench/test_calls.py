@@ -38,10 +38,10 @@ async def measure(folder, workloads):
 async def test_every_contender_is_measured(tmp_path):
     pytest.importorskip("grpc")
     pytest.importorskip("hiredis")
-    result = await measure(tmp_path, ["one", "batch", "saved"])
+    result = await measure(tmp_path, ["one", "batch", "saved", "once"])
     assert result.failures == []
     rivals = [line[1] for line in result.tables["calls"].lines]
-    assert rivals == ["Redis", "A Redis pipeline", "An `UPDATE` for each"]
+    assert rivals == ["Redis", "A Redis pipeline", "An `UPDATE` for each", "A transaction for each"]
     costs = {label: "".join(cells) for label, *cells in result.tables["calls-costs"].lines}
     assert costs.keys() == {label for label, _ in command.CONTENDERS.values()}
     assert all(float(cell.replace(",", "")) > 0 for cell in costs.values())
@@ -51,7 +51,7 @@ async def test_every_contender_is_measured(tmp_path):
 @pytest.mark.timeout(400)
 async def test_a_change_that_the_database_lacks_fails_the_run(tmp_path, monkeypatch):
     read = command.read_saved_counts
-    monkeypatch.setattr(command, "read_saved_counts", lambda store: read(store) | {"0": 0})
+    monkeypatch.setattr(command, "read_saved_counts", lambda *table: read(*table) | {"0": 0})
     (failure,) = (await measure(tmp_path, ["saved"])).failures
     assert "changes were answered, but PostgreSQL has" in failure
 
@@ -66,3 +66,13 @@ async def test_every_kind_of_stream_is_measured(tmp_path):
     lines = result.tables["streams"].lines
     assert [line[0] for line in lines] == list(command.KINDS.values())
     assert all(float(line[1].split()[0].replace(",", "")) > 0 for line in lines)
+
+
+@pytest.mark.long
+@pytest.mark.timeout(400)
+async def test_every_kind_of_message_is_measured(tmp_path):
+    size = {"rounds": 1, "seconds": 0.05, "key_count": 2}
+    result = await command.measure(tmp_path, [], [], messages=command.MESSAGE_KINDS, **size)
+    running, new, _, waiting = result.tables["messages"].lines
+    assert all(row[1].endswith(" /s") for row in (running, new))
+    assert (waiting[0], waiting[-1]) == ("2,000 are waiting", "1")
