@@ -109,7 +109,9 @@ class _Call:
         if link.is_old and self.frame.id is not None:  # that owner would ignore the ID
             self.answer(OLD_OWNER)
             return
-        self.frame.left_s, self.frame.may_be_arriving = left_s, owner.moving_to is None
+        self.frame.left_s = left_s
+        if self.frame.may_be_arriving is not (owner.moving_to is None):  # to assign it costs more
+            self.frame.may_be_arriving = owner.moving_to is None
         if (caller := self.group.caller) is not None:
             self.frame.chain = caller.rank_of_call()
         link.add(self, may_flush=may_flush)
@@ -400,9 +402,10 @@ class Asker:
             link = self._links.open_link(address)
         elif len(key.encode()) > _KEY_BYTES_MAX:  # a fallback fleet has an owner for any text
             raise ValueError(f"the key {key[:64]!r}... is too long")
-        value = group.requests.encode(request)
-        frame = Ask(0, group.method.name, key, value, 0.0, True, None, group.requests.outline)
-        frame.id = group.call_id
+        value, outline = group.requests.encode(request), group.requests.outline
+        frame = Ask(0, group.method.name, key, value, 0.0, True, None, outline)
+        if group.call_id is not None:
+            frame.id = group.call_id
         call = _Call(group, key, frame)
         if self._interceptors.are_used:
             scope = call.scope = self._interceptors.begin(key, group.method, request)

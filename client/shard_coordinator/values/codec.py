@@ -22,6 +22,7 @@ from shard_coordinator.values.writers import AS_IT_IS
 _log: Final = logging.getLogger("shard_coordinator.executor")
 
 VALUE_BYTES_MAX: Final = 16 << 20  # a value delays the other calls of its link
+_HEADER: Final = bytes([HEADER])
 _LOGGED_FIELDS_MAX: Final = 1000
 _UNENCODABLE: Final = (TypeError, ValueError, OverflowError, msgspec.EncodeError)
 
@@ -48,7 +49,10 @@ class ValueCodec:
         self._writer: Final = self._plan.writer
         self._plain_kinds: Final = self._writer.plain_kinds
         self._flags: Final = KEEPS_FIELDS * self._plan.has_hooks
+        self._prefix: Final = bytes([HEADER, self._flags])
+        self._marked_prefix: Final = bytes([HEADER, self._flags | HAS_MARKS])
         self._has_constraints: Final = self._plan.has_constraints
+        self._expects_plain: Final = not (self._flags or self._has_constraints)
         self._logged: Final[set[str]] = set()
         self.outline: Final = outline_of(kind)
         """See `dropped_fields`."""
@@ -76,8 +80,8 @@ class ValueCodec:
         if len(data) > VALUE_BYTES_MAX:
             raise ValueError(f"a call's value has at most {VALUE_BYTES_MAX} bytes, got {len(data)}")
         if form is not value:
-            return bytes((HEADER, self._flags | HAS_MARKS)) + data
-        return bytes((HEADER, self._flags)) + data if self._flags else data
+            return self._marked_prefix + data
+        return self._prefix + data if self._flags else data
 
     def _part(self, path: list[Any]) -> str:
         return f"method {self._method!r}: {self._name}{path_text(path)}"
@@ -91,7 +95,13 @@ class ValueCodec:
 
     def decode(self, data: bytes) -> Any:
         """Raises whatever msgspec or the type's own code raises."""
-        value = self._decode_flagged(data) if data and data[0] == HEADER else self._decode(data)
+        if self._expects_plain:
+            try:  # which costs nothing, unlike a look at the first byte
+                return self._decode(data)
+            except msgspec.DecodeError:
+                if data[:1] != _HEADER:
+                    raise
+        value = self._decode_flagged(data) if data[:1] == _HEADER else self._decode(data)
         if self._has_constraints:
             check_constraints(value)
         return value
