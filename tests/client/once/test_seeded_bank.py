@@ -204,9 +204,14 @@ class Run:
             await self.start()
         clients = [self.spawn(self.client(name)) for name in "abcdef"]
         faults, operator = self.spawn(self.cause_faults()), self.spawn(self.unpark())
-        await asyncio.sleep(seconds)
-        faults.cancel()
-        self.has_faults = False
+        try:
+            for _ in range(seconds):  # a message that repeats for ever would make the run slow
+                await asyncio.sleep(1)
+                assert [one for one, count in self.effects().items() if count > 1] == []
+                assert not any(account["out_of_order"] for account in self.accounts())
+        finally:
+            faults.cancel()
+            self.has_faults = False
         await asyncio.wait(clients, timeout=100)
         assert all(client.done() for client in clients), "a call has not got its answer"
         with contextlib.suppress(AssertionError):  # `judge` says what is wrong
@@ -215,9 +220,14 @@ class Run:
         for result in await asyncio.gather(*self.tasks, return_exceptions=True):
             assert not isinstance(result, Exception), repr(result)
 
+    def accounts(self):
+        return [json.loads(text) for text in self.bank.column("value", "shard_state")]
+
+    def effects(self):
+        return Counter(one for account in self.accounts() for one in account["effects"])
+
     def judge(self):
-        accounts = [json.loads(text) for text in self.bank.column("value", "shard_state")]
-        effects = Counter(one for account in accounts for one in account["effects"])
+        accounts, effects = self.accounts(), self.effects()
         wrong = [
             one
             for one, answers in self.answers.items()
@@ -234,7 +244,11 @@ async def check(bank, monkeypatch, seed, seconds):
     monkeypatch.setattr(SqlBackend, "_send", lambda *arguments: run.send(*arguments))  # noqa: PLW0108
     monkeypatch.setattr(Pool, "run", lambda *arguments: run.run_statement(*arguments))  # noqa: PLW0108
     monkeypatch.setattr(OwnerLink, "answer", lambda *arguments: run.answer(*arguments))  # noqa: PLW0108
-    await run.run(seconds)
+    try:
+        await run.run(seconds)
+    finally:
+        for task in run.tasks:
+            task.cancel()
     run.judge()
     assert len(run.answers) > seconds
     assert all(run.seen[one] for one in ("kill", "lost answer", "lost commit", "outage")), run.seen
