@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import logging
 import sqlite3
 
 import pytest
@@ -41,7 +42,8 @@ async def test_a_repeated_deletion_gets_its_answer_and_deletes_nothing(bank, cap
         await bank.ask(key, "2")
         assert await bank.ask(key, delete=True, id=1) == answer
         assert bank.saved(key) == ["2"]
-    assert not [one for one in caplog.records if one.levelname in {"WARNING", "ERROR"}]
+    events = {one.message.split()[0] for one in caplog.records if one.levelno >= logging.WARNING}
+    assert events <= {"commits_not_durable"}  # of the tests' servers
 
 
 async def test_a_timer_can_delete_its_key_before_other_keys_messages(bank):

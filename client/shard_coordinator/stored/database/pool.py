@@ -62,7 +62,11 @@ class _Session:
 class Pool:
     """It opens a connection whenever none is idle, so its callers limit their number."""
 
-    def __init__(self, database: Database, table: str, call_s: float) -> None:
+    def __init__(
+        self, database: Database, table: str, call_s: float, *, warns: bool = True
+    ) -> None:
+        """With `warns`, it logs the server's unsafe settings. One pool of a store is enough."""
+        self._warns: Final = warns
         self._database: Final = database
         self._table: Final = table
         self._call_s: Final = call_s
@@ -107,7 +111,9 @@ class Pool:
         return session.table
 
     def _log_unsafe_settings(self, session: _Session) -> None:
-        for setting in session.connection.unsafe_settings if session.connection else ():
+        for setting in (
+            session.connection.unsafe_settings if session.connection and self._warns else ()
+        ):
             if setting not in self._logged_settings:
                 self._logged_settings.add(setting)
                 _log.warning("commits_not_durable setting=%r hint=%r", setting, _UNSAFE)

@@ -22,7 +22,7 @@ class SqlMailbox:
     def __init__(self, store: StoreNotes, namespace: str) -> None:
         self._store: Final = store
         self._namespace: Final = namespace
-        self._pool: Final = Pool(store.database, store.table, _CALL_S)
+        self._pool: Final = Pool(store.database, store.table, _CALL_S, warns=False)
         self._connections: Final = asyncio.Semaphore(_CONNECTIONS_MAX)
         self._access: Final = NoteAccess(self._run, store)
 

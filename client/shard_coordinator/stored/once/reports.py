@@ -76,7 +76,7 @@ class MessageReports(Participant):
             counts = _Counts()  # old counts would outlast a repair that other executors see
             with (
                 contextlib.suppress(Exception),  # the store reports its own failures
-                contextlib.closing(Pool(database, name, CONNECT_S)) as pool,
+                contextlib.closing(Pool(database, name, CONNECT_S, warns=False)) as pool,
             ):
                 counts = await pool.run(count, _INTERVAL_S)
             if counts.overdue.total and not self._counts.get(store, _Counts()).overdue.total:
