@@ -53,7 +53,7 @@ class StateFile(FileVerdict, Participant):
     ) -> None:
         super().__init__(Stage.UNDECIDED, _log, clock)
         self.on_change = components.heartbeats.send_now
-        self._open_marks = open_marks
+        self._open_marks: Final = open_marks
         self._runner: Final = components.runner
         self._mark = ""
         self._peer_mark = ""

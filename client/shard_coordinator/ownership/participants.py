@@ -49,6 +49,7 @@ class OpenedStore(NamedTuple):
 
     file: str | None  # the path of its SQLite file, as the program has given it
     open_marks: Callable[[], AbstractContextManager[Any]]
+    lacks_shard: Callable[[], Awaitable[bool]]  # no earlier owner has loaded a key from it
 
 
 class Participant:
@@ -124,8 +125,8 @@ class Participants:
         """Set once a shard has opened a store. It takes the shard and `is_write`."""
         self.saving_after_job: Callable[[Any], AbstractAsyncContextManager[Any]] = nullcontext
         """Likewise. It takes the shard, and waits for the values that its generators hold."""
-        self.check_stores: Callable[[str, Sequence[OpenedStore]], Awaitable[None]] | None = None
-        """Takes a shard's key and the stores of its `state` generator. It may fail the start."""
+        self.check_stores: Callable[[Any, Sequence[OpenedStore]], Awaitable[None]] | None = None
+        """Takes a shard and the stores of its `state` generator. It may fail the start."""
         self._by_class: Final[dict[type, Participant]] = {}
 
     def __iter__(self) -> Iterator[Participant]:

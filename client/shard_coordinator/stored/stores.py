@@ -185,7 +185,8 @@ class Stored[T]:
             participants.new_store_request = CallAnswer
             participants.saving_after_job = saving_held_values
         if (stores := opened_stores.get()) is not None:
-            stores.append(OpenedStore(self._file, self._file_marks))
+            lacks_shard = functools.partial(self._lacks_shard, shard)
+            stores.append(OpenedStore(self._file, self._file_marks, lacks_shard))
         return self._opening(shard, shard_of, shard_count, reports, ends_when_idle=ends_when_idle)
 
     def _opening(
@@ -343,6 +344,13 @@ class Stored[T]:
         with contextlib.closing(self._create_backend()) as backend:
             marks = backend.marks if isinstance(backend, SqlBackend) else None
             yield marks if marks is not None and marks.is_file else None
+
+    async def _lacks_shard(self, shard: Shard) -> bool:
+        """Return whether the SQL database had no fence for this open shard when it started."""
+        cache = self._open_cache(shard)
+        if not isinstance(backend := cache.backend, SqlBackend):
+            return False
+        return not await backend.has_fence(shard) or cache.shards[shard].had_no_fence
 
     def _use_for_job(self, shard: Shard) -> contextlib.AbstractAsyncContextManager[StoredValue[T]]:
         return use_for_job(self, shard)

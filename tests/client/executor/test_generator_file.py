@@ -6,7 +6,12 @@ import contextlib
 import pytest
 
 from shard_coordinator import Method, SqlStore, Stored
-from shard_coordinator.executor.generator_file import MANY_SHARDS, digest_of, is_evidence
+from shard_coordinator.executor.generator_file import (
+    MANY_SHARDS,
+    GeneratorFile,
+    digest_of,
+    is_evidence,
+)
 from shard_coordinator.testing import LocalCluster
 from shard_coordinator.wire.protocol import FILE_MARK_LABEL
 
@@ -76,12 +81,14 @@ def mark(path, *keys):
         ("executor-0123-4567", True),
         (mark("own.db", "other"), True),
         (mark("other.db", "other", "key"), True),
-        (mark("other.db", *map(str, range(MANY_SHARDS))), True),
+        (mark("other.db", *map(str, range(MANY_SHARDS))), "if it lacks a shard"),
         (mark("other.db", *map(str, range(MANY_SHARDS - 1))), False),
     ],
 )
 def test_a_mark_counts_for_its_path_its_shards_or_all_of_many(peers_mark, is_expected):
-    assert is_evidence(peers_mark, digest_of("own.db"), [digest_of("key")]) is is_expected
+    own = digest_of("own.db"), [digest_of("key")]
+    assert is_evidence(peers_mark, *own, lacks_shard=True) is bool(is_expected)
+    assert is_evidence(peers_mark, *own, lacks_shard=False) is (is_expected is True)
 
 
 @pytest.mark.heavy
@@ -111,8 +118,10 @@ async def test_a_refused_shard_gets_no_call(fleet):
 
 
 @pytest.mark.heavy
-async def test_a_key_is_also_kept_from_an_executor_that_serves_a_new_one(fleet):
+@pytest.mark.parametrize("others", [1, MANY_SHARDS])
+async def test_a_key_is_also_kept_from_an_executor_that_serves_a_new_one(fleet, others):
     await fleet.start("a", fleet.file("a.db"))
+    await fleet.fill("a", [f"k{number}" for number in range(others)])
     await fleet.fill("a", ["k"])
     await fleet.operator.cordon_executor("test", "a")
     await fleet.start("b", fleet.file("b.db"))
@@ -123,7 +132,7 @@ async def test_a_key_is_also_kept_from_an_executor_that_serves_a_new_one(fleet):
 
 @pytest.mark.heavy
 async def test_of_machines_that_start_together_exactly_one_serves(fleet, monkeypatch):
-    monkeypatch.setattr("shard_coordinator.executor.generator_file.is_evidence", lambda *_: True)
+    monkeypatch.setattr(GeneratorFile, "_is_evidence", lambda *_: True)
     starts = (fleet.start(name, fleet.file(f"{name}.db")) for name in "ab")
     executors = await asyncio.gather(*starts)
     await fleet.cluster.declare("k", "l", "m", "n")
@@ -169,6 +178,52 @@ async def test_correct_programs_are_not_refused(fleet, kind, caplog):
     assert (other.running().keys(), "store_not_shared" in caplog.text) == ({"k", "l"}, False)
     labels = (await fleet.operator.executor("test", "b")).labels
     assert (FILE_MARK_LABEL in labels) is (kind == "shared")
+
+
+@pytest.mark.heavy
+@pytest.mark.parametrize("is_moved", [False, True])
+async def test_one_tenants_many_shards_do_not_refuse_another_tenant(fleet, is_moved, caplog):
+    stores = {tenant: fleet.store(f"{tenant}.db") for tenant in "kl"}
+    for name in "abc":
+        await fleet.start(name, lambda key: [stores[key[0]]])
+    await fleet.fill("a", [f"k{number}" for number in range(MANY_SHARDS)])
+    await fleet.fill("b", ["l"])
+    if is_moved:
+        assert await fleet.move("l", "c") == ["kept"]
+    await fleet.cluster.advance(5)
+    assert "store_not_shared" not in caplog.text
+
+
+@pytest.mark.heavy
+async def test_a_tenants_folder_may_be_replaced(fleet, caplog):
+    for name in "ab":
+        await fleet.start(name, lambda key: [fleet.store(f"{key}/state.db")])
+    (folder := fleet.folder / "k").mkdir()
+    await fleet.fill("a", ["k"])
+    await fleet.operator.drain_shard("test", "k", reason="test")
+    await fleet.operator.cordon_executor("test", "a")
+    await fleet.cluster.advance(2)
+    folder.rename(fleet.folder / "archived")
+    folder.mkdir()
+    await fleet.cluster.advance(5)
+    await fleet.operator.undrain_shard("test", "k")
+    assert await fleet.router.ask("k", add, "new") == ["new"]
+    assert "store_not_shared" not in caplog.text
+
+
+@pytest.mark.heavy
+async def test_a_deleted_file_is_not_created_again(fleet, monkeypatch):
+    monkeypatch.setattr("shard_coordinator.executor.state_file._RENEWAL_S", 10.0)
+    await fleet.start("a", lambda key: [fleet.store(f"{key}.db")])
+    await fleet.fill("a", ["k"])
+    await fleet.operator.drain_shard("test", "k", reason="test")
+    await fleet.cluster.advance(2)
+    fleet.cluster.down()  # so that no heartbeat's response comes first
+    for file in fleet.folder.glob("k.db*"):
+        file.unlink()
+    await fleet.cluster.advance(12)
+    fleet.cluster.up()
+    assert not [*fleet.folder.glob("k.db*")]
 
 
 @pytest.mark.heavy

@@ -46,7 +46,7 @@ async def _open_and_check(open_state: OpenState, shard: Shard) -> AsyncIterator[
         opened_stores.set(None)
         participants = participants_of(shard)
         if stores and participants is not None and participants.check_stores is not None:
-            await participants.check_stores(shard.key, stores)
+            await participants.check_stores(shard, stores)
         with _without_own_uses(shard.activity):
             yield state
 

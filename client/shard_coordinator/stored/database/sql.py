@@ -12,6 +12,7 @@ from shard_coordinator.codec.codecs import Codec
 from shard_coordinator.codec.json_values import with_escapes
 from shard_coordinator.errors import FencedOut, Refused
 from shard_coordinator.fencing.tokens import Token, fenced_out
+from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.backends import (
     BATCH_MAX,
     Abilities,
@@ -125,6 +126,7 @@ class SqlBackend:
             await asyncio.sleep(_POLL_S)
         read = Read(Token.of(entry.run.shard), entry.key)
         found, queue = await self._plain_reads.get(read), self._first_reads
+        entry.run.had_no_fence |= found.fence < 0
         # Until the fence has our epoch, a former owner could change what was read.
         while found.fence < read.token.epoch:
             try:
@@ -176,6 +178,10 @@ class SqlBackend:
         _require_valid(key)
         found = await self._plain_reads.get(Read(Token(namespace, shard, _ABOVE_ALL_EPOCHS), key))
         return found.row is not None and found.row.epoch == found.fence
+
+    async def has_fence(self, shard: Shard) -> bool:
+        """Whether any owner has loaded a key of the shard."""
+        return (await self._plain_reads.get(Read(Token.of(shard), ""))).fence >= 0
 
     async def _read(self, reads: list[Read]) -> list[Found]:
         return await self._run(lambda table, _: table.read(reads))
