@@ -61,6 +61,8 @@ generator_task: Final = contextvars.ContextVar[asyncio.Task[Any] | None](
     "generator_task", default=None
 )
 """The task that runs a shard's generator or its `state` generator, in its own context."""
+running_held_uses: Final = contextvars.ContextVar[Any]("held_uses", default=None)
+"""The `HeldUses` of the running request or job, if its shard's generators hold any value."""
 opened_stores: Final = contextvars.ContextVar[list[Any] | None]("opened_stores", default=None)
 """Gets an `OpenedStore` for each store that a `state` generator opens before its `yield`."""
 is_measured: Final = contextvars.ContextVar("is_measured", default=False)

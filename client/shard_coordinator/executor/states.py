@@ -8,6 +8,7 @@ from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import replace
 from typing import Any, Final, Protocol, runtime_checkable
 
+from shard_coordinator._support.contexts import running_held_uses
 from shard_coordinator._support.signatures import signature_of
 from shard_coordinator.executor.jobs.definitions import Job
 from shard_coordinator.executor.jobs.job_calls import JobCalls
@@ -101,7 +102,13 @@ class ShardStates[T]:
         opened = self._require_open(shard)
         value: T = opened if self._store is None else opened.value
         note_step()
+        if (held := running_held_uses.get()) is not None:
+            held.has_state = True
         return value
+
+    def is_none(self, shard: Shard) -> bool:
+        """Whether the shard's generator has yielded nothing."""
+        return self._opened.get(shard) is None
 
     def _require_open(self, shard: Shard) -> Any:
         try:

@@ -6,7 +6,7 @@ them whenever it needs an answer, and imports none of the web's or the stores' c
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractAsyncContextManager, AbstractContextManager, nullcontext
+from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, cast
 
@@ -122,9 +122,9 @@ class Participants:
         self.on_state_open: Final = on_state_open
         """A participant calls this when a shard opens state that its stop must save."""
         self.new_store_request: Callable[..., StoreRequest] | None = None
-        """Set once a shard has opened a store. It takes the shard and `is_write`."""
-        self.saving_after_job: Callable[[Any], AbstractAsyncContextManager[Any]] = nullcontext
-        """Likewise. It takes the shard, and waits for the values that its generators hold."""
+        """Set once a shard has opened a store. It takes the shard, `is_write` and `has_state`."""
+        self.saving_after_job: Callable[..., AbstractAsyncContextManager[Any]] | None = None
+        """Likewise. It takes the shard and `has_state`, and waits for the generators' values."""
         self.check_stores: Callable[[Any, Sequence[OpenedStore]], Awaitable[None]] | None = None
         """Takes a shard and the stores of its `state` generator. It may fail the start."""
         self._by_class: Final[dict[type, Participant]] = {}

@@ -30,10 +30,13 @@ class CallAnswer:
         *,
         is_write: bool,
         waits_for_own: bool = False,
+        has_state: bool = True,
     ) -> None:
         """`own` is an unopened use of the executor's `state`."""
         self._own: Final = own
-        self._keys: Final = RequestKeys(own if waits_for_own else None, shard, is_write=is_write)
+        self._keys: Final = RequestKeys(
+            own if waits_for_own else None, shard, is_write=is_write, has_state=has_state
+        )
         if own is None and not is_write:
             self._keys.wait_before_read = _until_written
 

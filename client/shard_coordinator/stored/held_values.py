@@ -4,6 +4,10 @@ Handlers and jobs reach such a value through the state, where the kit cannot see
 may even have yielded only a part of it. So each request and job counts as a user of all of them,
 and `request_keys.py` waits for them by its usual rules.
 
+The exception is a handler or a job that never gets the state: not as a parameter, not from
+`executor.state`, and not as a stored `value`. Other code's changes must not delay or fail it, or
+make it run again. If a generator yields nothing, all code may have its values.
+
 Unlike a `Stored.use` block, such a use is not attached to its key. It is never refused, paused or
 interrupted, because its code may not touch the value at all.
 
@@ -13,11 +17,10 @@ waits again only if the value has changed since.
 
 import asyncio
 import contextlib
-import contextvars
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-from shard_coordinator._support.contexts import generator_task
+from shard_coordinator._support.contexts import generator_task, opened_stores, running_held_uses
 from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.calls import CacheUse
@@ -31,10 +34,10 @@ class Held(NamedTuple):
     value: Any  # its `StoredValue`, whose module imports this one
     cache: Cache
     use: KeyUse[Entry]  # the generator's own; a deletion or a reload replaces its entry
+    is_in_state: bool  # and not in an `@executor.shard` generator
 
 
 _by_shard: Final[dict[Shard, list[Held]]] = {}  # only the shards that have any
-_of_running_code: Final = contextvars.ContextVar["HeldUses | None"]("held_uses", default=None)
 
 
 def held_by(shard: Shard) -> Sequence[Held]:
@@ -43,11 +46,12 @@ def held_by(shard: Shard) -> Sequence[Held]:
 
 
 @contextlib.contextmanager
-def holding(shard: Shard, held: Held) -> Iterator[None]:
+def holding(shard: Shard, value: Any, cache: Cache, use: KeyUse[Entry]) -> Iterator[None]:
     """Record the value of a `Stored.use` block, if that block is a generator's."""
     if generator_task.get() is not asyncio.current_task():
         yield
         return
+    held = Held(value, cache, use, is_in_state=opened_stores.get() is not None)
     _by_shard.setdefault(shard, []).append(held)
     try:
         yield
@@ -60,10 +64,12 @@ def holding(shard: Shard, held: Held) -> Iterator[None]:
 class HeldUses:
     """One request's or job's uses of the held values. Its code runs inside this context manager."""
 
-    __slots__ = ("_after_own_save", "_task", "_token", "_uses", "awaited")
+    __slots__ = ("_after_own_save", "_task", "_token", "_uses", "awaited", "has_state")
 
-    def __init__(self, held: Sequence[Held]) -> None:
+    def __init__(self, held: Sequence[Held], *, has_state: bool) -> None:
         self.awaited: Final = [one for one in held if one.cache.limits.holds_writes]
+        self.has_state = has_state or not all(one.is_in_state for one in self.awaited)
+        """Whether the code may have the values. Any of its threads may set it."""
         self._uses: Final[dict[Entry, CacheUse]] = {}
         self._after_own_save: Final[dict[Entry, bytes]] = {}
         """Each value's snapshot from when the code last got the result of a save."""
@@ -72,10 +78,10 @@ class HeldUses:
         for held in self.awaited:
             self._add(held, began_after=held.use.entry.numbers.queued)
         self._task = asyncio.current_task()
-        self._token = _of_running_code.set(self)
+        self._token = running_held_uses.set(self)
 
     def __exit__(self, *_error: object) -> None:
-        _of_running_code.reset(self._token)
+        running_held_uses.reset(self._token)
         for held in self.awaited:
             if held.use.entry.phase is Phase.ENDED and not held.use.entry.is_deleted:
                 held.use.interrupt()  # its generator must load it again, or all answers would fail
@@ -89,8 +95,14 @@ class HeldUses:
         entry.uses.stop_delaying(held.use)  # no snapshot can wait for the generator's end
         self._uses[entry] = held.cache, KeyUse(entry=entry, began_after=began_after)
 
+    def record_access(self, entry: Entry) -> None:
+        """Record that the code has got this entry's value, or a copy of it."""
+        self.has_state = self.has_state or any(held.use.entry is entry for held in self.awaited)
+
     def all(self) -> list[CacheUse]:
         """Return a use of each value that the code may have had."""
+        if not self.has_state:
+            return []
         for held in self.awaited:
             if held.use.entry not in self._uses:  # it was deleted or reloaded meanwhile
                 self._add(held, began_after=0)
@@ -106,6 +118,7 @@ class HeldUses:
 
     def use_of(self, entry: Entry) -> KeyUse[Entry] | None:
         """Return the code's use of the entry, if that is a held one."""
+        self.record_access(entry)
         return next((use for _, use in self.all() if use.entry is entry), None)
 
     def forget(self, entry: Entry) -> None:
@@ -134,7 +147,8 @@ def _snapshot_of(entry: Entry, previous: bytes | None = None) -> bytes | None:
 
 def held_uses() -> HeldUses | None:
     """Return those of the running request or job, if its shard holds any value."""
-    return _of_running_code.get()
+    uses: HeldUses | None = running_held_uses.get()
+    return uses
 
 
 @contextlib.contextmanager

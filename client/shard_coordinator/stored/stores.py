@@ -33,7 +33,7 @@ from shard_coordinator.stored.deadlines import Waiter
 from shard_coordinator.stored.entries import Entry, Phase
 from shard_coordinator.stored.failures import explain_to_request
 from shard_coordinator.stored.functions import Change, Functions
-from shard_coordinator.stored.held_values import Held, holding
+from shard_coordinator.stored.held_values import holding
 from shard_coordinator.stored.key_shard import KeyShard
 from shard_coordinator.stored.once.bodies import Bodies, Protect
 from shard_coordinator.stored.once.once_store import SqlOnceStore
@@ -267,7 +267,7 @@ class Stored[T]:
                 value = self.borrow(shard, name, allow_unreadable=allow_unreadable, use=use)
                 async with value:
                     self._hold_response_for(value)
-                    with keeping_for_blocks(cache, value), holding(shard, Held(value, cache, use)):
+                    with keeping_for_blocks(cache, value), holding(shard, value, cache, use):
                         yield value
                 return
             try:
@@ -283,7 +283,7 @@ class Stored[T]:
                     saving_at_end(cache, value, self._will_response_wait),
                 ):
                     self._hold_response_for(value)
-                    with keeping_for_blocks(cache, value), holding(shard, Held(value, cache, use)):
+                    with keeping_for_blocks(cache, value), holding(shard, value, cache, use):
                         yield value
                 if (keys := request_keys.get()) is not None and not use.is_left_to_response:
                     keys.discard(value)  # the conflict of a later block does not concern it

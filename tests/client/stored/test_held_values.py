@@ -204,13 +204,69 @@ async def test_an_answer_waits_for_a_change_that_its_own_save_has_missed(service
     assert service.rows == {"k": [1, 2]}
 
 
+@pytest.mark.parametrize("read_only", [False, True])
+async def test_code_without_the_state_goes_on_beside_unsaved_changes(service, read_only):
+    executor, runs = service.cluster.executor("a", state=service.state), []
+    executor.serve(add)(append)
+
+    @executor.serve(ping := Method[None, str]("ping", read_only=read_only))
+    async def on_ping(_shard, _request):
+        return "pong"
+
+    @executor.job(every=2)
+    async def alert(_shard):
+        runs.append(1)
+
+    await service.start(executor)
+    service.error = ConnectionError("down")
+    assert (await service.ask(1))[0] is OutcomeUnknown
+    assert await service.router.ask("k", ping, None, timeout_s=1) == "pong"
+    assert len(runs) >= 5
+
+
+@pytest.mark.parametrize("way", ["state", "state in a thread", "stored", "block", "yields None"])
+@pytest.mark.parametrize("is_job", [False, True])
+async def test_code_that_gets_the_state_in_another_way_waits(service, way, is_job):
+    lists, runs = {}, []
+
+    async def state(shard):
+        async with service.store.open(shard), service.store.use(shard) as stored:
+            service.values["k"], lists["k"] = stored, stored.value
+            yield None if way == "yields None" else stored.value
+
+    async def change(shard, _number=0):
+        runs.append(1)
+        if way == "state":
+            executor.state(shard).append(1)
+        elif way == "state in a thread":
+            await asyncio.to_thread(lambda: executor.state(shard).append(1))
+        elif way == "block":
+            async with service.store.use(shard) as stored:
+                stored.value.append(1)
+        else:
+            (service.values["k"].value if way == "stored" else lists["k"]).append(1)
+        return "added"
+
+    async def job(shard):
+        await change(shard)
+
+    executor, service.error = service.cluster.executor("a", state=state), ConnectionError("down")
+    executor.job(every=1)(job) if is_job else executor.serve(add)(change)
+    await service.start(executor)
+    if is_job:
+        await service.cluster.advance(4)
+    else:
+        assert (await service.ask(1))[0] is OutcomeUnknown
+    assert runs == [1]
+
+
 async def test_a_handler_that_changes_nothing_answers_in_an_outage(service):
-    async def signal(_shard, _number):
-        return "sent"
+    async def signal(_shard, _number, state):
+        return f"sent {len(state.value)}"
 
     await service.serve(signal)
     service.error = ConnectionError("down")
-    assert await service.ask(1) == ("sent", 0.0)
+    assert await service.ask(1) == ("sent 0", 0.0)
 
 
 @pytest.mark.parametrize("method", ["delete", "reload"])

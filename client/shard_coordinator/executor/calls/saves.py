@@ -29,8 +29,14 @@ class Saves:
         if self._states is not None and not served.method.once:  # `repeats` saves its own key
             stores = self._states.for_call(shard, is_write=is_write)
         if stores is None and (create := self._participants.new_store_request) is not None:
-            stores = create(shard, is_write=is_write)
+            stores = create(shard, is_write=is_write, has_state=self._has_state(served, shard))
         return stores
+
+    def _has_state(self, served: Served, shard: Shard) -> bool:
+        """Whether the handler counts as a user of the held values from its start."""
+        if served.inputs or served.is_stream or served.method.once or self._states is None:
+            return True
+        return self._states.is_none(shard)
 
     async def handle_and_save(
         self, call: Incoming, served: Served, shard: Shard, stores: StoreRequest, handle: Handle
