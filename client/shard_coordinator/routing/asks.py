@@ -326,7 +326,7 @@ class Asker:
         try:
             items, lanes = list(requests.items()), list[Lane]()
             for index, (key, request) in enumerate(items):
-                if not has_room(group.open_count, group.open_bytes):
+                if not has_room(len(items) - 1, group.open_bytes):
                     lanes = self._lanes(group, items[index:])
                     break
                 begin(key, request, None)
@@ -345,12 +345,16 @@ class Asker:
         return results
 
     def _lanes(self, group: _Group, unsent: Iterable[tuple[Key, object]]) -> list[Lane]:
-        """Divide a full batch by its keys' owners. The keys without one share a lane."""
+        """Divide a batch that does not fit by its keys' owners."""
         lanes, owner = defaultdict[str, Lane](Lane), self._table.owner
         for call in group.calls:
             call.count_in(lanes[(owner(call.key) or _NO_OWNER).executor])
         for key, request in unsent:
             lanes[(owner(str(key)) or _NO_OWNER).executor].unsent.append((key, request))
+        if (unknown := lanes.get(_NO_OWNER.executor)) is not None:
+            unknown.overlapping = [lane for lane in lanes.values() if lane is not unknown]
+            for lane in unknown.overlapping:
+                lane.overlapping = [unknown]
         return list(lanes.values())
 
     async def _wait(self, group: _Group, open_count: int) -> None:

@@ -1,8 +1,11 @@
 """Limits the open calls of one `ask_many`, so that it cannot overload an owner by itself.
 
 One limit for the whole batch is not enough. A lost owner's calls stay open until the deadline, and
-would keep the keys of healthy owners from being sent. So once a batch is full, the keys of each
-owner form a *lane*, and the lanes that have unsent keys divide the room among them.
+would keep the keys of healthy owners from being sent. So in a batch that does not fit, the keys of
+each owner form a *lane*, and the lanes that have unsent keys divide the room among them.
+
+The keys without a known owner share a lane. Their calls may go to any owner, so that lane and each
+other one together also stay within the limit.
 """
 
 from collections import deque
@@ -26,13 +29,20 @@ class Lane:
     unsent: deque[tuple[Any, Any]] = field(default_factory=deque)
     open_count: int = 0
     open_bytes: int = 0
+    overlapping: list[Lane] = field(default_factory=list)
+    """The lanes whose calls may go to the same owner."""
 
 
 def send_more(lanes: list[Lane], begin: Callable[[Any, Any, Lane], object]) -> list[Lane]:
     """Begin the calls for which there is room. Return the lanes that still have unsent keys."""
     while True:
         for lane in lanes:
-            while lane.unsent and has_room(lane.open_count, lane.open_bytes, 1 / len(lanes)):
+            others = max((other.open_count for other in lane.overlapping), default=0)
+            while (
+                lane.unsent
+                and has_room(lane.open_count, lane.open_bytes, 1 / len(lanes))
+                and has_room(lane.open_count + others, 0)
+            ):
                 begin(*lane.unsent.popleft(), lane)
         left = [lane for lane in lanes if lane.unsent]
         if len(left) == len(lanes):  # otherwise the shares have grown

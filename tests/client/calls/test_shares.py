@@ -72,3 +72,28 @@ async def test_a_batch_sends_the_keys_of_healthy_owners(fleet, monkeypatch, faul
     results = await fleet.router.ask_many(requests, work, timeout_s=2)
     assert list(results.values) == [key for key, name in owners.items() if name == "b"]
     assert len(results.errors) == 12
+
+
+@pytest.mark.parametrize("keys", [range(24), range(23, -1, -1)], ids=["known first", "new first"])
+async def test_known_and_new_keys_of_a_batch_do_not_overload_their_owner(fleet, monkeypatch, keys):
+    monkeypatch.setattr(lanes, "_OPEN_CALLS_MAX", 4)
+    executor = fleet.cluster.executor("a")
+
+    @executor.serve(slow := Method[None, None]("slow"), max_calls=4)
+    async def on_slow(_shard, _request):
+        await asyncio.sleep(1)
+
+    async with executor:
+        for batch in range(12), keys:
+            assert not (await fleet.router.ask_many(dict.fromkeys(batch), slow)).errors
+
+
+async def test_a_lost_owner_leaves_room_for_the_new_keys_of_a_batch(fleet, monkeypatch):
+    monkeypatch.setattr(lanes, "_OPEN_CALLS_MAX", 4)
+    await fleet.add("a", finish_timeout_s=1), await fleet.add("b")
+    await fleet.cluster.place(dict.fromkeys(range(12), "a"))
+    await fleet.cluster.operator().cordon_executor("test", "a")
+    await fleet.cluster.advance(2)
+    requests = {key: Work(sleep_s=60 if key < 12 else 0.1) for key in range(24)}
+    results = await fleet.router.ask_many(requests, work, timeout_s=3)
+    assert list(results.values) == [*range(12, 24)]
