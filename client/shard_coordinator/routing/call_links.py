@@ -7,6 +7,7 @@ can have begun only from then on, and until its owner rejects it.
 import asyncio
 import logging
 from collections import deque
+from collections.abc import Collection
 from typing import Final, Protocol
 
 from msgspec.structs import replace
@@ -212,7 +213,19 @@ class CallLinks(LinkClient[CallLink]):
     def __init__(self, keys: CallKeys) -> None:
         super().__init__(_log)
         self._keys: Final = keys
+        self.called: Final[set[str]] = set()
+        """The addresses for whose links a call has waited."""
         keys.on_change = self._renew_tickets
+
+    async def link(self, address: str, own_name: str) -> CallLink:
+        """Return the link for a call."""
+        self.called.add(address)
+        return await super().link(address, own_name)
+
+    def forget_all_but(self, addresses: Collection[str]) -> None:
+        """Also drop them from `called`."""
+        super().forget_all_but(addresses)
+        self.called.intersection_update(addresses)
 
     def _renew_tickets(self) -> None:
         for address, link in self._open.items():

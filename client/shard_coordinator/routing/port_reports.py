@@ -3,6 +3,9 @@
 The leader has them checked, and moves the shards of an executor that nobody reaches. It must know
 whether the fault is this router's own, so the router then also opens links to some other executors.
 While all ports respond, nothing is sent.
+
+It reports only ports that its calls have needed, because a firewall may rightly keep it from
+another site's executors. Each other port that it misses counts against one that it reaches.
 """
 
 import asyncio
@@ -50,15 +53,21 @@ class PortReports:
             await asyncio.sleep(TICK_S)
             failing = links.health.unreachable_s()
             missed = {address for address in failing if not links.health.is_refused(address)}
+            if missed.isdisjoint(links.called):
+                for address in links.health.failing_since().keys() - links.called:
+                    links.health.forget(address)  # or it would be tried for ever
+                missed.clear()
             if not (missed or self._last):
                 continue
             rows = _by_host_in_turn(executors())
-            unreachable = {name: address for name, address in rows.items() if address in missed}
+            needed = missed & links.called
+            unreachable = {name: address for name, address in rows.items() if address in needed}
             if unreachable:
-                _open_other_links(links, rows, len(unreachable))
+                _open_other_links(links, rows, len(missed))
                 await asyncio.sleep(TICK_S)  # most have opened by then
             if unreachable or self._last:  # an empty report withdraws the last one
                 reached = [name for name, address in rows.items() if links.open_link(address)]
+                del reached[max(0, len(reached) - len(missed - needed)) :]
                 await self._send_if_due(unreachable, reached)
             await asyncio.sleep(_GAP_S)
 

@@ -100,6 +100,21 @@ async def test_a_router_that_misses_most_executors_empties_none(site):
     assert (await site.cut_off_within(40), await severities(site)) == ([], ["warning"])
 
 
+async def test_a_port_that_no_call_needs_is_not_reported(site):
+    """Another site's executor serves that site's keys, and its firewall keeps this router out."""
+    site.block("a b c r", "d")
+    await site.start("a0 b0 c0", "r")
+    await site.add("d0")
+    site.block("r", "a")
+    await site.cluster.advance(5)
+    site.blocked.discard(("r", "a"))
+    assert (await site.cut_off_within(40), await site.holds()) == ([], [])
+    assert ("r", "d0") in site.attempts
+    site.attempts.clear()
+    await site.cluster.advance(10)
+    assert not site.attempts
+
+
 async def test_a_router_that_gets_through_again_withdraws_its_report(site):
     """Only the router's machine may reach the ports, so the executor there hears no other."""
     site.block("b", "a")
