@@ -59,7 +59,7 @@ async def test_no_item_shows_a_change_that_a_crash_loses(fleet, form):
     await asyncio.sleep(5)
     await rooms.append_unawaited("a", "k", "saved")
     await asyncio.sleep(0.5)
-    assert items == rooms.rows["k"] == ["saved"]
+    assert items == rooms.rows.get("k") == ["saved"]
     await rooms.add("b")
     await rooms.append_unawaited("a", "k", "lost")
     await asyncio.sleep(0.1)

@@ -96,6 +96,7 @@ async def test_a_tracers_fault_fails_no_call(fleet, spans, monkeypatch, fault):
 
 
 async def serve_crashes(fleet):
+    sentry_sdk.set_tag("service", "bank")  # so that there is a scope that calls could share
     executor = fleet.executor("a")
 
     @executor.serve(work)
