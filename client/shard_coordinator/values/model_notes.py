@@ -85,7 +85,8 @@ class Comparison:
         return ((_ITEMS, nodes), []) if any(nodes.values()) else None
 
     def _require_same_shape(self, value: Any, loaded: Any) -> None:
-        kind, declared = type(value), type(loaded)
+        kind: Any = type(value)
+        declared: Any = type(loaded)
         if is_container(value):
             is_alike = isinstance(value, dict) == isinstance(loaded, dict) and is_container(loaded)
             if not (is_alike and len(value) == len(loaded)):
