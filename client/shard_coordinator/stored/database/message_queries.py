@@ -1,5 +1,6 @@
 """The statements that deliver one store's messages, as blocking functions on one connection."""
 
+import hashlib
 import itertools
 from collections import defaultdict
 from collections.abc import Sequence
@@ -150,11 +151,7 @@ class MessageQueries:
             t" ELSE {_CLAIM_MAX_MS} END WHERE status <> 'dead'"
         )
         if self._kind == "postgresql":
-            ids = statement(t"SELECT id FROM ({due} FOR UPDATE SKIP LOCKED) m")
-            rows = connection.execute_returning(
-                *statement(t"{update} AND id = ANY(ARRAY({ids})) RETURNING shard")
-            )
-            return [text_of(shard) for (shard,) in rows]
+            return self._claim_alone(queue_of(self._table, namespace), due, update)
         if not (rows := connection.query("id, shard", due)):
             return []
         if self._kind == "mysql":
@@ -163,6 +160,23 @@ class MessageQueries:
         w = connection.rows({"id": str}, [(message_id,) for message_id, _ in rows])
         claim = statement(t"{update} AND +claim_ms <= {now} AND id IN (SELECT w.id FROM {w})")
         return [shard for _, shard in rows] if connection.execute(*claim) else []
+
+    def _claim_alone(self, queue: str, due: Statement, update: Statement) -> list[str]:
+        """On PostgreSQL, a claim gets nothing while another one runs.
+
+        `SKIP LOCKED` alone is not enough. It waits for the new version of a row that a third claim
+        has just changed, so concurrent claims would wait for each other until their timeout.
+        """
+        digest = hashlib.sha256(f"shard_message/{queue}".encode()).digest()
+        lock = int.from_bytes(digest[:8], signed=True)
+        rows = self._connection.execute_returning(
+            *statement(
+                t"{update} AND (SELECT pg_try_advisory_xact_lock(CAST({lock} AS BIGINT)))"
+                t" AND id = ANY(ARRAY(SELECT id FROM ({due} FOR UPDATE SKIP LOCKED) m))"
+                t" RETURNING shard"
+            )
+        )
+        return [text_of(shard) for (shard,) in rows]
 
     def _claim_in_procedure(self, due: Statement, update: Statement) -> list[str]:
         """MariaDB has no `UPDATE ... RETURNING`. No key has a line break."""
