@@ -184,11 +184,17 @@ async def test_correct_programs_are_not_refused(fleet, kind, caplog):
 @pytest.mark.parametrize("is_moved", [False, True])
 async def test_one_tenants_many_shards_do_not_refuse_another_tenant(fleet, is_moved, caplog):
     stores = {tenant: fleet.store(f"{tenant}.db") for tenant in "kl"}
-    for name in "abc":
-        await fleet.start(name, lambda key: [stores[key[0]]])
+
+    def of_tenant(key):
+        return [stores[key[0]]]
+
+    await fleet.start("a", of_tenant)
     await fleet.fill("a", [f"k{number}" for number in range(MANY_SHARDS)])
+    await fleet.operator.cordon_executor("test", "a")
+    await fleet.start("b", of_tenant)
     await fleet.fill("b", ["l"])
     if is_moved:
+        await fleet.start("c", of_tenant)
         assert await fleet.move("l", "c") == ["kept"]
     await fleet.cluster.advance(5)
     assert "store_not_shared" not in caplog.text
@@ -196,8 +202,10 @@ async def test_one_tenants_many_shards_do_not_refuse_another_tenant(fleet, is_mo
 
 @pytest.mark.heavy
 async def test_a_tenants_folder_may_be_replaced(fleet, caplog):
-    for name in "ab":
+    async def start(name):
         await fleet.start(name, lambda key: [fleet.store(f"{key}/state.db")])
+
+    await start("a")
     (folder := fleet.folder / "k").mkdir()
     await fleet.fill("a", ["k"])
     await fleet.operator.drain_shard("test", "k", reason="test")
@@ -206,6 +214,7 @@ async def test_a_tenants_folder_may_be_replaced(fleet, caplog):
     folder.rename(fleet.folder / "archived")
     folder.mkdir()
     await fleet.cluster.advance(5)
+    await start("b")
     await fleet.operator.undrain_shard("test", "k")
     assert await fleet.router.ask("k", add, "new") == ["new"]
     assert "store_not_shared" not in caplog.text
