@@ -20,6 +20,7 @@ from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
 from shard_coordinator._support.tasks import cancel_tasks
+from shard_coordinator._support.waiters import wait_for_change
 from shard_coordinator.executor.calls.failures import text_of
 from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming
 from shard_coordinator.executor.calls.methods import Served
@@ -27,11 +28,10 @@ from shard_coordinator.executor.calls.notices import NOTICE, Notices
 from shard_coordinator.executor.calls.round_queue import RoundQueue
 from shard_coordinator.executor.calls.rounds import Rounds
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.link.call_frames import Outcome, encode
+from shard_coordinator.link.call_frames import Ask, Outcome, encode
 from shard_coordinator.ownership.messages import CLAIMS_MAX, OnceStore
 from shard_coordinator.ownership.participants import Participant
 from shard_coordinator.routing.attempts import RETRY_MAX_S
-from shard_coordinator.routing.receipts import Receiver
 from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
@@ -64,13 +64,12 @@ class Courier(Participant):
         *,
         namespace: str,
         runner: ShardRunner,
-        receiver: Receiver,
         router: Router,
     ) -> None:
         self.mailbox: Final = store.attach(runner.participants, namespace, self._announce)
         self._begin: Final = begin
         self._lookups: Final = runner.lookups
-        self._receiver: Final = receiver
+        self._runner: Final = runner
         self._router: Final = router
         self._rounds: Final = Rounds(store, self.mailbox, served, begin)
         self._queue: Final = RoundQueue(self._run_round, self._answer_notice)
@@ -149,9 +148,15 @@ class Courier(Participant):
                     self._queue.add(key, is_fresh=True)
 
     async def _claim(self) -> None:
-        """The owners answer after a round, so the claims go no faster than the deliveries."""
+        """The owners answer after a round, so the claims go no faster than the deliveries.
+
+        That wait is short, because some keys may have no owner. If starts are slow, each key would
+        then be claimed again and again. So an executor whose own starts are behind claims nothing.
+        """
         earlier = None
         while True:
+            while len(self._arrivals) >= CLAIMS_MAX // 2:  # noqa: ASYNC110 - each of them times out
+                await asyncio.sleep(_BUSY_CLAIM_S / 2)
             keys = await self.mailbox.claim()
             notices = self._notices.send([key for key in keys if not self._add_if_running(key)])
             if len(keys) < CLAIMS_MAX:
@@ -201,13 +206,25 @@ class Courier(Participant):
         elif self._lookups.owned(call.frame.key) is not None:
             self._take_notice(call)
         elif call.frame.may_be_arriving and len(self._arrivals) < _ARRIVALS_MAX:
-            self._arrivals.add(task := asyncio.create_task(self._await_arrival(call.frame.key)))
+            self._arrivals.add(task := asyncio.create_task(self._await_arrival(call.frame)))
             task.add_done_callback(partial(self._end_arrival, call))
         else:
             call.fail(Outcome.REJECTED, NOT_HERE)
 
-    async def _await_arrival(self, key: str) -> None:
-        await self._receiver.arrival(key, lease_now_s() + RETRY_MAX_S)
+    async def _await_arrival(self, frame: Ask) -> None:
+        """Wait briefly for the key's assignment, and then longer for its start.
+
+        A call polls here, and is soon sent again. A backlog has thousands of notices open, whose
+        polls and repeats would take the CPU that the starts need.
+        """
+        key, runner = frame.key, self._runner
+        if self._is_awaited(key):
+            await wait_for_change(key, [runner.starts], RETRY_MAX_S)
+        if self._is_awaited(key) and runner.reconciler.is_assigned(key):
+            await wait_for_change(key, [runner.starts], frame.left_s / 4)
+
+    def _is_awaited(self, key: str) -> bool:
+        return self._lookups.owned(key) is None and self._lookups.may_arrive(key)
 
     def _end_arrival(self, call: Incoming, task: asyncio.Task[None]) -> None:
         self._arrivals.discard(task)
