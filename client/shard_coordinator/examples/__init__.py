@@ -2,7 +2,7 @@
 
     rate_limiter   token buckets, hashed into 64 shards
     task_lists     task queues with long polls, which are streams
-    notifications  an outbox for each of many short-lived keys, filled by typed calls
+    notifications  an outbox for each of many short-lived keys, with calls, messages and timers
     tenant_jobs    per-tenant jobs, balanced by CPU use
     flask_counters Flask and gunicorn, with the blocking `Switchboard`; see its own command
     executor.sh    an executor in POSIX shell

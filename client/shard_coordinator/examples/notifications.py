@@ -6,15 +6,13 @@
 
 Any process accepts messages for any devices, and responds once their owners have stored them. A
 message stays in its device's outbox until the gateway has confirmed it, so a crash can repeat it.
-If the gateway responds with 429, the device sleeps until the time in `Retry-After`.
+If the gateway responds with 429, a timer repeats the push at the time in `Retry-After`.
 """
 
 import asyncio
 import os
 import sys
-import time
 from collections.abc import AsyncGenerator
-from dataclasses import dataclass, field
 from http import HTTPStatus
 from typing import Final
 
@@ -22,16 +20,7 @@ import aiohttp
 import msgspec
 from aiohttp import web
 
-from shard_coordinator import (
-    CallFailed,
-    Executor,
-    Method,
-    Operator,
-    OutcomeUnknown,
-    Router,
-    Shard,
-    SqlStore,
-)
+from shard_coordinator import Executor, Method, Operator, OutcomeUnknown, Router, Shard, SqlStore
 from shard_coordinator.examples.frontend import Arguments, main, serving, until_signalled
 from shard_coordinator.stored import StoredValue
 
@@ -46,18 +35,11 @@ OUTBOX_MAX: Final = 1_000
 RETRY_S: Final = 3_600
 """The longest wait after a 429, and the wait if the gateway names none."""
 
+store_messages: Final = Method[list[str], None]("store", raises=(OverflowError,), once=True)
+push_next: Final = Method[None, None]("push_next", once=True)
+"""A device with an outbox that is not empty has sent itself exactly one of these."""
 
-store_messages: Final = Method[list[str], None]("store_messages", raises=(OverflowError,))
-
-
-@dataclass(slots=True)
-class Device:
-    """The state of one shard."""
-
-    outbox: StoredValue[list[str]]
-    has_mail: asyncio.Event = field(default_factory=asyncio.Event)
-    retry_at: float = 0.0
-    """It is not saved, because a new owner that pushes too early only gets another 429."""
+type Outbox = StoredValue[list[str]]
 
 
 class Notifications:
@@ -71,32 +53,29 @@ class Notifications:
         self._push_url: Final = push_url
         self._outboxes: Final = SqlStore(str(options.folder / "outboxes.sqlite"), type=list[str])
 
-    async def open_device(self, shard: Shard) -> AsyncGenerator[Device]:
-        """Load a device's outbox. The store saves it when the shard stops."""
+    async def open_device(self, shard: Shard) -> AsyncGenerator[Outbox]:
+        """Load a device's outbox."""
         async with self._outboxes.open(shard), self._outboxes.use(shard) as outbox:
             if outbox.value and not shard.last_stop_was_clean:
                 await asyncio.sleep(PUSH_TIMEOUT_S)  # the last owner's push may still be running
-            yield Device(outbox)
+            yield outbox
 
-    async def push_messages(self, shard: Shard, state: Device) -> None:
-        """Push a device's messages in order. After an error, the executor runs this again."""
-        while True:
-            while state.outbox.value:
-                await asyncio.sleep(state.retry_at - time.time())  # the shard may end here
-                with shard.in_use():  # a move waits for the push
-                    await state.outbox.save()  # so that an empty row means that no push is running
-                    if retry_in_s := await self._push(shard, state.outbox.value[0]):
-                        state.retry_at = time.time() + retry_in_s
-                    else:
-                        del state.outbox.value[0]
-            state.has_mail.clear()
-            await state.has_mail.wait()
+    async def store(self, shard: Shard, messages: list[str], state: Outbox) -> None:
+        """Add messages to a device's outbox, at its owner."""
+        if len(state.value) + len(messages) > OUTBOX_MAX:
+            raise OverflowError(f"an outbox holds at most {OUTBOX_MAX} messages")
+        if messages and not state.value:
+            state.send(shard.key, push_next, None)
+        state.value.extend(messages)
 
-    def next_push(self, _shard: Shard, state: Device) -> float | None:
-        """Say in how many seconds an idle device must run again."""
-        return state.retry_at - time.time() if state.outbox.value else None
+    async def push(self, shard: Shard, _request: None, state: Outbox) -> None:
+        """Push a device's first message. After an error or a crash, the kit runs this again."""
+        if not (retry_in_s := await self._post(shard, state.value[0])):
+            del state.value[0]
+        if state.value:
+            state.send(shard.key, push_next, None, after=retry_in_s)
 
-    async def _push(self, shard: Shard, message: str) -> int:
+    async def _post(self, shard: Shard, message: str) -> int:
         """Return 0 if the gateway has taken the message, or else the seconds until a retry."""
         body = {"device": shard.key, "epoch": shard.epoch, "message": message}
         try:
@@ -113,17 +92,9 @@ class Notifications:
         results = await self._router.ask_many(await _read_messages(request), store_messages)
         failures: dict[str, dict[str, str]] = {"not_stored": {}, "unknown": {}}
         for device, error in results.errors.items():
-            may_be_stored = isinstance(error, OutcomeUnknown | CallFailed)
-            failures["unknown" if may_be_stored else "not_stored"][device] = str(error)
+            kind = "unknown" if isinstance(error, OutcomeUnknown) else "not_stored"
+            failures[kind][device] = str(error)
         return web.json_response(failures)
-
-    async def store(self, _shard: Shard, messages: list[str], state: Device) -> None:
-        """Add messages to a device's outbox, at its owner."""
-        if len(state.outbox.value) + len(messages) > OUTBOX_MAX:
-            raise OverflowError(f"an outbox holds at most {OUTBOX_MAX} messages")
-        state.outbox.value.extend(messages)
-        state.has_mail.set()
-        await state.outbox.save()
 
     async def run(self) -> None:
         """Serve until SIGTERM or SIGINT."""
@@ -135,11 +106,11 @@ class Notifications:
             namespace=NAMESPACE,
             name=self._options.name,
             state=self.open_device,
+            store=self._outboxes,
             max_concurrent_callbacks=STARTS_MAX,
         )
         executor.serve(store_messages)(self.store)
-        executor.task(self.push_messages)
-        executor.wake_in(self.next_push)
+        executor.serve(push_next)(self.push)
         app = web.Application()
         app.router.add_post("/messages", self.on_messages)
         connector = aiohttp.TCPConnector(limit=0)  # pushes must not wait for each other

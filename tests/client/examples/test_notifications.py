@@ -252,20 +252,20 @@ async def test_no_message_is_lost_or_pushed_by_two_owners_and_idle_devices_end(t
     gateway.assert_one_owner_at_a_time()
 
 
-async def test_a_device_sleeps_while_the_gateway_refuses_it(tmp_path):
+async def test_a_device_ends_while_the_gateway_refuses_it_and_keeps_its_order(tmp_path):
     gateway = Gateway()
-    gateway.retry_after_s = 12
+    gateway.retry_after_s = 15
     async with run_service(tmp_path, gateway) as (service, _, operator):
 
-        async def is_asleep():
+        async def has_ended():
             await asyncio.sleep(POLL_S)
-            return any(row.asleep_until_ms for row in await operator.export_shards(NAMESPACE))
+            return not [shard async for shard in operator.shards(NAMESPACE)]
 
         await service.start("a")
         began_at = time.monotonic()
         await service.post("a", {"phone": ["hello"]})
-        await until(is_asleep, PATIENCE_S)
-        await until(lambda: gateway.pushes, PATIENCE_S)
-    assert [(push.message, push.began_at >= began_at + 12) for push in gateway.pushes] == [
-        ("hello", True)
-    ]
+        await service.post("a", {"phone": ["bye"], "silent": []})
+        await until(has_ended, PATIENCE_S)
+        await until(lambda: len(gateway.pushes) == 2, PATIENCE_S)
+    assert [push.message for push in gateway.pushes] == ["hello", "bye"]
+    assert gateway.pushes[0].began_at >= began_at + 15
