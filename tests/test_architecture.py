@@ -131,6 +131,8 @@ def test_a_part_of_the_kit_loads_only_its_declared_dependencies(part, its_depend
         package = "asgi" if name == "shard_coordinator.link.identity" else package
         by_part.setdefault(package if package in NEED_MORE else "base", []).append(name)
     by_part["testing"].remove("shard_coordinator.testing.node")  # loaded when a cluster starts
+    for library in "open_telemetry", "sentry":  # loaded once the program has set it up
+        by_part["base"].remove(f"shard_coordinator.routing.tracing.{library}")
     allowed = third_party_loaded_by(f"{KIT_DEPENDENCIES}\n{its_dependencies}")
     loaded = third_party_loaded_by(f"import {', '.join(by_part[part])}")
     assert loaded - allowed == {"shard_coordinator"}

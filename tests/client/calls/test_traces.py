@@ -92,7 +92,7 @@ async def test_a_tracers_fault_fails_no_call(fleet, spans, monkeypatch, fault):
     else:
         monkeypatch.setattr(propagate, fault, fail)
     await fleet.add("a", state=store())
-    assert await fleet.router.ask("k", work, Work()) == "a"
+    assert await fleet.start("k", Work()) == "a"
 
 
 async def serve_crashes(fleet):

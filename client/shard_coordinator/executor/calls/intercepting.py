@@ -47,17 +47,16 @@ async def _intercept(  # noqa: PLR0917 - those of a `Handle`
     )
     later = _LaterStages(call, served, partial(inner, call, served, shard, stored))
     try:
-        await _inside(interceptors, about, later.run)
+        return await _inside(interceptors, about, later.run)
     except BaseException as error:
         if error is not later.error:  # an interceptor's own counts as the handler's
             call.phase = Phase.BEGUN
             later.result = result_of_error(call, served, error)
         if later.result is None:
             raise
+        return later.result
     finally:
         later.error = call.raised = None  # their tracebacks refer to both
-    assert later.result is not None  # noqa: S101 - no interceptor can suppress an error
-    return later.result
 
 
 class _LaterStages:
@@ -74,7 +73,7 @@ class _LaterStages:
         self.result: Result | None = None
         self.error: BaseException | None = None
 
-    async def run(self) -> None:
+    async def run(self) -> Result:
         call = self._call
         call.keeps_raised = True
         try:
@@ -89,15 +88,15 @@ class _LaterStages:
             self.error = call.raised or error_of(self._served.method, call.frame.key, answer)
         if self.error is not None:
             raise self.error
+        return self.result
 
 
 async def _inside(
-    interceptors: tuple[OwnerInterceptor, ...], call: Call, run: Callable[[], Awaitable[None]]
-) -> None:
+    interceptors: tuple[OwnerInterceptor, ...], call: Call, run: Callable[[], Awaitable[Result]]
+) -> Result:
     """Like nested `with` statements, except that none can suppress an error."""
     if not interceptors:
-        await run()
-        return
+        return await run()
     manager: Any = interceptors[0](call)
     if is_async := isinstance(manager, AbstractAsyncContextManager):
         await manager.__aenter__()
@@ -107,7 +106,7 @@ async def _inside(
         raise unusable(interceptors[0], manager, "a context manager")
     failure: tuple[Any, Any, Any] = None, None, None
     try:
-        await _inside(interceptors[1:], call, run)
+        return await _inside(interceptors[1:], call, run)
     except BaseException as error:
         failure = type(error), error, error.__traceback__
         raise
