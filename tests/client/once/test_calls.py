@@ -12,6 +12,7 @@ from shard_coordinator import CallFailed, CallRefused, Method, OutcomeUnknown
 from shard_coordinator.executor.calls.owner_link import OwnerLink
 from shard_coordinator.routing.call_links import CallLink
 from shard_coordinator.stored.database.sql import SqlBackend
+from shard_coordinator.stored.notes import size_of
 from shard_coordinator.stored.saver import Saver
 from tests.client.once.bank import DAY_S, RejectedError, Work, on_all_databases, plain, work
 
@@ -141,6 +142,25 @@ async def test_an_answer_that_cannot_arrive_changes_nothing(bank, kind_of_answer
     with pytest.raises(CallFailed):
         await bank.router.ask("ann", method, None)
     assert await bank.ask("ann") == []
+
+
+@pytest.mark.heavy
+@on_all_databases
+async def test_many_large_answers_of_one_key_are_saved_in_several_writes(bank, monkeypatch):
+    def send_measured(backend, writes):
+        sizes.extend(size_of(write.notes) for write in writes.values())
+        return send(backend, writes)
+
+    async def on_large(_shard, _request):
+        return bytes(1_000_000)
+
+    sizes, send = [], SqlBackend._send
+    monkeypatch.setattr(SqlBackend, "_send", send_measured)
+    executor, large = bank.executor(), Method[None, bytes]("large", once=True)
+    executor.serve(large)(on_large)
+    await bank.enter(executor)
+    await asyncio.gather(*(bank.router.ask("ann", large, None, timeout_s=300) for _ in range(14)))
+    assert max(sizes) <= 4 << 20
 
 
 @pytest.mark.heavy

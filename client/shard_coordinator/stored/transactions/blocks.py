@@ -192,6 +192,8 @@ class Block:
         await sql_backend(self._cache).notes.prepare(self.entry.run.shard.namespace)
         if self.entry_after_deletion is not None:  # the store had no notes until this block
             self.entry, self.entry_after_deletion = self.entry_after_deletion, None
+        if not noting.fits_beside(self.entry.notes):
+            await self._wait_for_earlier_notes()
         self._require_live()
         self.require_no_deletion()
         if self.draft is not None and not noting.deletes(self.draft.value):
@@ -200,6 +202,13 @@ class Block:
         self.drop_copy()
         self._use.has_commit = True
         await calls.delete(self._cache, self._use, noting.notes)
+
+    async def _wait_for_earlier_notes(self) -> None:
+        try:
+            await calls.save(self._cache, self._use)
+        except OutcomeUnknown as error:  # that is of other changes
+            text = f"the transaction on key {self.entry.key!r} changed nothing: a save is overdue"
+            raise Unavailable(text) from error.__cause__
 
     async def _apply_and_save(self, draft: Draft, notes: Sequence[Note] = ()) -> None:
         entry, use = self.entry, self._use

@@ -11,7 +11,7 @@ from typing import Any, Final
 from shard_coordinator.codec.fingerprints import fingerprint
 from shard_coordinator.stored.cache import Cache
 from shard_coordinator.stored.database.sql import SqlBackend
-from shard_coordinator.stored.notes import Erased, Note, size_of
+from shard_coordinator.stored.notes import Erased, Note, Notes, size_of
 
 _BYTES_MAX: Final = 4 << 20  # a quarter of MariaDB's default packet limit
 
@@ -49,6 +49,12 @@ class Noting:
             raise ValueError("a transaction sends at most 4 MiB, or about 14,000 small messages")
         self._size = size
         self.notes.extend(notes)
+
+    def fits_beside(self, earlier: Notes | None) -> bool:
+        """Whether one write can have these notes, and the key's unsaved ones."""
+        return (
+            earlier is None or not earlier.size or earlier.size + size_of(self.notes) <= _BYTES_MAX
+        )
 
     def erase(self) -> Any:
         """Record the key's deletion, and return the block's new value."""

@@ -170,6 +170,14 @@ def test_concurrent_claims_get_different_messages(tables):
     assert len(keys) == len(set(keys)) >= 500
 
 
+@pytest.mark.heavy
+def test_the_largest_transaction_is_one_commit(tables):
+    names = [str(n) for n in range(7000)]
+    tables.commit("ann", *map(Cancelled, names), *(sent("bob", name=one) for one in names))
+    tables.commit("ann", *map(Cancelled, names[1:]))
+    assert tables.inbox("bob") == ["x"]
+
+
 def test_a_large_body_is_read_by_itself(tables):
     tables.commit("ann", message := sent("bob", "x" * 5000))
     assert tables.messages.inboxes([("n", "ann"), ("n", "bob")])[1][0].body is None
