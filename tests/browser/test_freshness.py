@@ -278,7 +278,7 @@ async def test_a_deleted_namespace_stays_selected_with_a_message(tab, api, path,
     await wait_for_refresh(tab, "/v1/namespaces")
     assert await tab.page.is_visible("#empty")
     assert await tab.page.input_value("#namespace") == name
-    assert not re.search("north|west|apple", await tab.page.text_content("body"))
+    assert not re.search("north|(?<!slo)west|apple", await tab.page.text_content("body"))
     await save_screenshot(tab.page, "deleted-namespace")
     # A new namespace of that name has none of the former one's events.
     await api.request("PUT", path, {"kind": "open"})
