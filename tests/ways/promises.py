@@ -117,7 +117,12 @@ def reported(_scene, record):
     return HOLDS if record.interrupted or "stop_failed" in record.views else "it is not counted"
 
 
-@promise(lambda s: s.stop.is_orderly and s.role in ("request", "job") and s.body != "stream")
+def _must_not_repeat(scene):
+    is_single = scene.role in ("request", "job") and scene.body != "stream"
+    return scene.stop.is_orderly and is_single and not scene.program.takes_effect_once
+
+
+@promise(_must_not_repeat)
 def once(scene, record):
     """A request that has begun is not repeated or called repeatable. Only a cut job is repeated."""
     return _request_runs_once(record) if scene.role == "request" else _job_runs_once(scene, record)
@@ -222,6 +227,20 @@ def true(scene, record):
     has_trouble = record.cut or not scene.stop.keeps_lease or scene.body.startswith("outage")
     if told["OutcomeUnknown"] and scene.is_in_time and not has_trouble:
         return "the caller gets OutcomeUnknown, although nothing has gone wrong"
+    return HOLDS
+
+
+@promise(lambda scene: scene.program.takes_effect_once and scene.body != "wrapped")
+def exact(scene, record):
+    """Each request has one effect through any stop, and runs again only if its run was lost."""
+    count = 0 if scene.body in ERRORS else len(record.answers)
+    if record.saved_at_end != {"debits": count, "credits": count}:
+        return f"after {len(record.answers)} requests, the database has {record.saved_at_end}"
+    if sum(answer.result == "delivered" for answer in record.answers) != count:
+        return f"the caller gets {record.results}"
+    is_undisturbed = scene.stop.is_orderly and scene.is_in_time and not record.cut
+    if is_undisturbed and len(_pieces_of_key(record) + record.repeats) > count:
+        return "a finished run is repeated"
     return HOLDS
 
 

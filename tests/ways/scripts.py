@@ -26,6 +26,8 @@ async def perform(world):
         await (_crash_after_answer if scene.body == "crash" else _call_in_outage)(world)
     else:
         await _run_two_shards(world)
+    if scene.program.takes_effect_once:  # its repeat may wait for a lease, or for a retry
+        await world.wait_until(lambda: all(one.at < math.inf for one in world.record.answers), 90)
     if world.record.answers:
         world.record.saved_at_end = world.first.states.saved()
     world.framework.complete(world.record)

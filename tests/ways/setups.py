@@ -131,13 +131,13 @@ class States:
         """Return the value of `KEY` that the database has now."""
         if self.setup.holder != "SqlStore":
             return dict(self.world.rows.get(KEY, NEW_VALUE))
-        with contextlib.closing(sqlite3.connect(self._file, timeout=60)) as database:
+        with contextlib.closing(sqlite3.connect(self.file, timeout=60)) as database:
             query = "SELECT value FROM shard_state WHERE state_key = ?"
             row = database.execute(query, (KEY,)).fetchone()
         return dict(NEW_VALUE) if row is None else json.loads(row[0])
 
     @property
-    def _file(self):
+    def file(self):
         return f"{self.world.folder}/values.db"
 
     async def _holding_generator(self, shard):
@@ -192,7 +192,7 @@ class States:
 
     def _sql_store(self):
         """Return a `SqlStore` whose loads and writes the scene sees. It has no public hook."""
-        store = SqlStore(f"sqlite:///{self._file}", default=NEW_VALUE)
+        store = SqlStore(f"sqlite:///{self.file}", default=NEW_VALUE)
         create_backend = store._create_backend
 
         def create_recording_backend():

@@ -26,6 +26,7 @@ CONTROLS = {
     "shown": "job / store / drain / over",
     "kept": "serve / held store / none / crash",
     "true": "serve / held store / none / outage",
+    "exact": "once / SqlStore / park / over",
     "cpu": "job / store / none / cpu",
     "use": "in_use / @shard / none / use",
     "error": "task / store / none / OSError",

@@ -62,7 +62,8 @@ class Repeats:
         if isinstance(answer, Exception):
             if isinstance(answer, errors.OutcomeUnknown):
                 self._doubt = str(answer)
-            is_repeated = bool(self._doubt) and isinstance(answer, errors.Unavailable)
+            may_pass = isinstance(answer, errors.Unavailable | errors.ShardParked)
+            is_repeated = bool(self._doubt) and may_pass
         elif answer.outcome == Outcome.NOT_ONCE and is_own and not self._doubt:
             frame.id = None
             return 0.0

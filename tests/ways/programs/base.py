@@ -32,6 +32,7 @@ class Program:
     is_transaction = False
     waits_for_save = False  # whether the kit holds its answer until a store has the change
     is_typed_call = False
+    takes_effect_once = False  # whether the kit repeats it until one run has been saved
     can_be_killed = True
     needs_key_list = False
     starts_processes = False
