@@ -151,7 +151,7 @@ async def test_a_dead_message_stays_is_reported_and_blocks_nothing(bank, error, 
     assert error.__name__ in problem
 
 
-@pytest.mark.parametrize("is_thread", [False, True])
+@pytest.mark.parametrize("is_thread", [False, pytest.param(True, marks=pytest.mark.heavy)])
 async def test_a_handler_that_hangs_loses_its_key_and_its_change(bank, is_thread):
     executor, hang = bank.executor(), Method[None, None]("hang", once=True)
     may_end, has_ended = threading.Event(), threading.Event()
