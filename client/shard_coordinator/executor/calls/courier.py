@@ -183,12 +183,12 @@ class Courier(Participant):
             self._queue.add(key)
         return is_running
 
-    async def _run_round(self, key: str, on_slow: Callable[[], object]) -> bool:
+    async def _run_round(self, key: str, limit_s: float, on_slow: Callable[[], object]) -> bool:
         if (shard := self._lookups.owned(key)) is None:  # it is moving, or has ended
             self._notices.send_soon(key)
             return False
         try:
-            return await self._rounds.run(shard, on_slow)
+            return await self._rounds.run(shard, limit_s, on_slow)
         except errors.Misdirected:
             self._notices.send_soon(key)
         except Exception as error:  # noqa: BLE001 - the table has the messages, so they are retried

@@ -17,14 +17,17 @@ from shard_coordinator._support.tasks import cancel_tasks
 
 _PLACES: Final = 64  # of each line; with fewer, their saves would be too small
 _ROUNDS_MAX: Final = 5000  # with the slow ones
+_ROUND_S: Final = 1.0  # so that failures are recorded soon
+_FRESH_ROUND_S: Final = 0.1  # a backlog that has just become due must soon leave these places
 
-type Round = Callable[[str, Callable[[], object]], Awaitable[bool]]
+type Round = Callable[[str, float, Callable[[], object]], Awaitable[bool]]
 """See `Rounds.run`. It takes a key, and must not raise."""
 
 
 @dataclass(slots=True, eq=False)
 class _Line:
     takes_latest: bool
+    round_s: float
     keys: OrderedDict[str, None] = field(default_factory=OrderedDict)
     running: set[str] = field(default_factory=set)  # those that have one of its places
 
@@ -36,8 +39,8 @@ class RoundQueue:
         """`on_progress` gets each key whose round has ended, or has become slow."""
         self._run: Final = run
         self._on_progress: Final = on_progress
-        self._fresh: Final = _Line(takes_latest=True)
-        self._backlog: Final = _Line(takes_latest=False)
+        self._fresh: Final = _Line(takes_latest=True, round_s=_FRESH_ROUND_S)
+        self._backlog: Final = _Line(takes_latest=False, round_s=_ROUND_S)
         self._tasks: Final[dict[str, asyncio.Task[None]]] = {}
         self._again: Final[dict[str, bool]] = {}  # whether each is fresh
         self._loop: Final = asyncio.get_running_loop()
@@ -78,7 +81,7 @@ class RoundQueue:
             self._start_more(self._fresh)
             self._start_more(self._backlog)
 
-        has_more = await self._run(key, leave_place)
+        has_more = await self._run(key, line.round_s, leave_place)
         del self._tasks[key]
         leave_place()
         if has_more or key in self._again:

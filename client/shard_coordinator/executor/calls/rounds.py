@@ -32,7 +32,7 @@ from shard_coordinator.routing.tracing.spans import LINK
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
 
-_ROUND_S: Final = 1.0  # no message begins after this, so that failures are recorded soon
+_STEPS_MAX: Final = 8  # rounds that begin a further message in one iteration of the event loop
 _BEGIN_S: Final = 60.0  # for a message's wait behind the key's other handlers
 _SLOW_S: Final = 0.25
 _LOG_S: Final = 60.0
@@ -56,15 +56,19 @@ class Rounds:
         self._mailbox: Final = mailbox
         self._served: Final = served
         self._begin: Final = begin
+        self._steps: Final = asyncio.Semaphore(_STEPS_MAX)
         self._overrunning: Final[set[str]] = set()
         """The messages whose handlers ignore their timeout. A retry would take another thread."""
         self._log_throttle: Final = LogThrottle(_LOG_S)
 
-    async def run(self, shard: Shard, on_slow: Callable[[], object]) -> bool:
-        """Return whether more may be due. `on_slow` is called if a handler waits for something."""
+    async def run(self, shard: Shard, limit_s: float, on_slow: Callable[[], object]) -> bool:
+        """Return whether more may be due. No further message begins after `limit_s`.
+
+        `on_slow` is called if a handler waits for something.
+        """
         inbox = await self._store.inbox(shard)
         try:
-            begun, has_more = await self._deliver_all(shard, inbox, on_slow)
+            begun, has_more = await self._deliver_all(shard, inbox, limit_s, on_slow)
             for delivery in begun:
                 await delivery.has_ended.wait()
         finally:
@@ -75,16 +79,16 @@ class Rounds:
         return has_more or any(map(_may_hide_others, begun)) or len(inbox.messages) == INBOX_MAX
 
     async def _deliver_all(
-        self, shard: Shard, inbox: Inbox, on_slow: Callable[[], object]
+        self, shard: Shard, inbox: Inbox, limit_s: float, on_slow: Callable[[], object]
     ) -> tuple[list[Delivery], bool]:
         """Return the deliveries, and whether some messages were left for the next round."""
         begun, held = list[Delivery](), set[tuple[str, str, str]]()
-        ends_at = lease_now_s() + _ROUND_S
+        ends_at = lease_now_s() + limit_s
         for message in inbox.messages:
             if message.is_ordered and message.sender in held:
                 continue
             if begun:
-                await _before_next(begun[-1], message)
+                await self._before_next(begun[-1], message)
                 if lease_now_s() >= ends_at:
                     return begun, True
             delivery = await self._deliver(shard, inbox, message, on_slow)
@@ -95,6 +99,13 @@ class Rounds:
             if message.is_ordered and not delivery.is_applied:
                 held.add(message.sender)
         return begun, bool(held)
+
+    async def _before_next(self, last: Delivery, message: Message) -> None:
+        """A retry has its own save, or a change that the store refuses would fail others again."""
+        if message.is_retry or last.message.is_retry:
+            await last.has_ended.wait()
+        async with self._steps:  # another key's timer needs many iterations, which must be short
+            await asyncio.sleep(0)
 
     async def _deliver(
         self, shard: Shard, inbox: Inbox, message: Message, on_slow: Callable[[], object]
@@ -146,13 +157,6 @@ class Rounds:
                 *(failure.id, failure.error),
             )
         return failure
-
-
-async def _before_next(last: Delivery, message: Message) -> None:
-    """A retry has a save of its own, or a change that the store refuses would fail others again."""
-    if message.is_retry or last.message.is_retry:
-        await last.has_ended.wait()
-    await asyncio.sleep(0)  # for other keys
 
 
 def _may_hide_others(delivery: Delivery) -> bool:
