@@ -221,8 +221,10 @@ class _Handler(Block):
     is_unanswered = True
 
     def failure(self, error: BaseException | None) -> str:
+        if error is None:
+            return ""
         is_cancelled = isinstance(error, asyncio.CancelledError)
-        if error is not None and is_cancelled and not (self._task and self._task.cancelling()):
+        if is_cancelled and not (self._task and self._task.cancelling()):
             return error_text(error)  # the handler has raised it, and no caller has left
         return super().failure(error)
 

@@ -377,8 +377,8 @@ class Asker:
         deadline = self._clock() + timeout_s
         group = _Group(self, method, requests, timeout_s, deadline, caller, frame_id)
         self._groups[group] = None
-        if group.deadline < self._alarm_at:
-            self._alarm_at = group.deadline
+        if deadline < self._alarm_at:
+            self._alarm_at = deadline
             self._alarm.set(timeout_s)
         return group
 

@@ -86,7 +86,7 @@ class CallLink(BaseLink):
         self._queue.append(number)
         if is_alone:
             self.flush()
-        else:
+        elif not self._is_flush_due:  # saves most calls a function call
             self.flush_soon()
 
     def withdraw(self, call: Outgoing) -> None:

@@ -85,10 +85,9 @@ class Admission:
 
     def at_once(self, call: Incoming, served: Served) -> Shard | None:
         """Return the shard of a call that has nothing to wait for."""
-        may_wait = served.is_plain or (served.method.read_only and self._states is not None)
-        if may_wait or not self._pacer.admits_step():
+        if served.is_plain or (self._states is not None and served.method.read_only):
             return None
-        return self._lookups.admitting(call.frame.key, call.frame.chain)
+        return self._lookups.owned(call.frame.key) if self._pacer.admits_step() else None
 
     async def wait(self, call: Incoming, served: Served) -> Shard | None:
         """Wait for the shard, for a write that a read would wait for anyway, and for a thread."""

@@ -124,7 +124,7 @@ class OwnerLink(BaseLink):
         self._unsent_bytes += frames.FRAME_BYTES + len(value)
         if self._unsent_bytes >= frames.FLUSH_BYTES or not (self.channels or self._is_flush_due):
             self.flush()
-        else:
+        elif not self._is_flush_due:  # saves most answers a function call
             self.flush_soon()
 
     def send(self, number: int, outcome: Outcome, value: bytes) -> None:
