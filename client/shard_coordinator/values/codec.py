@@ -11,11 +11,12 @@ from shard_coordinator.codec.annotations import type_info, without_alias
 from shard_coordinator.codec.parts import parts_of
 from shard_coordinator.codec.pydantic_dataclasses import is_model
 from shard_coordinator.values.constraints import check_constraints
+from shard_coordinator.values.conversion import convert, convert_custom
 from shard_coordinator.values.dropped_fields import dropped_fields, outline_of, unknown_fields_rule
 from shard_coordinator.values.marks import HAS_MARKS, HEADER, KEEPS_FIELDS, Forms, encode_form
 from shard_coordinator.values.misfits import MisfitError, path_text
 from shard_coordinator.values.plans import Plan
-from shard_coordinator.values.reader import Reader, convert, convert_custom
+from shard_coordinator.values.reader import Reader
 from shard_coordinator.values.subclasses import SEVERAL_TYPES
 from shard_coordinator.values.writers import AS_IT_IS
 
@@ -139,9 +140,11 @@ class ValueCodec:
 
 
 def _encodes_to(value: Any, data: bytes) -> bool:
+    """An int that was sent for a float has other bytes, but is no change."""
     try:
-        return encode_form(value) == data
-    except (*_UNENCODABLE, RecursionError):
+        own = encode_form(value)
+        return own == data or msgspec.msgpack.decode(own) == msgspec.msgpack.decode(data)
+    except (*_UNENCODABLE, msgspec.DecodeError, RecursionError):
         return False
 
 

@@ -67,4 +67,11 @@ def _given(schema: Schema) -> Any:
 def _is_declarative(field: Schema, definitions: Schema) -> bool:
     """Pydantic takes an instance of a class as it is, so the functions within one do not count."""
     parts = nodes(field, definitions, lambda one: text_at(one, "type") in ("dataclass", "model"))
-    return not any((text_at(one, "type") or "").startswith(("function-", "json")) for one in parts)
+    return not any(map(_may_reject_its_result, parts))
+
+
+def _may_reject_its_result(schema: Schema) -> bool:
+    """A pattern applies to a text before its case is changed."""
+    changes_case = schema.get("to_upper") is True or schema.get("to_lower") is True
+    is_function = (text_at(schema, "type") or "").startswith(("function-", "json"))
+    return is_function or (changes_case and "pattern" in schema)

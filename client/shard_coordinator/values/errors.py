@@ -21,6 +21,7 @@ from shard_coordinator.values.descriptions import (
     name_of,
     rebuild,
 )
+from shard_coordinator.values.records import local_fields
 from shard_coordinator.values.walks import set_field
 
 _PLAIN_BYTES_MAX: Final = 64 << 10  # of one part, as in 0.21.0
@@ -87,7 +88,7 @@ class _Describer:
             return ("error", self.error(value, enclosing)) if depth is None else ("outer", depth)
         if issubclass(kind, str):  # such as Django's `SafeString`
             return str.__str__(value)
-        if (names := attributes_of(kind)) is None:
+        if (names := attributes_of(kind)) is None or _hides_fields(kind):
             raise TypeError(kind.__name__)
         if is_model(kind):
             fields = value.__getstate__()
@@ -95,6 +96,12 @@ class _Describer:
             fields = {name: getattr(value, name) for name in names}
             fields |= getattr(value, "__dict__", {})
         return "record", [*name_of(kind), self._part(fields, enclosing)]
+
+
+def _hides_fields(kind: Any) -> bool:
+    """Whether no request or response would show one of the fields, which may be a secret."""
+    fields = getattr(kind, "__pydantic_fields__", {}).values()
+    return any(field.exclude for field in fields) or bool(local_fields(kind))
 
 
 def _attributes(error: Exception) -> dict[str, object]:

@@ -88,7 +88,7 @@ class Plan:
                 return writers.TupleWriter([of(field.type) for field in info.fields], kind)
             case infos.DictType() | infos.FrozenDictType():
                 key = self._of(info.key_type, is_key=True)
-                return writers.MappingWriter(key, of(info.value_type))
+                return writers.MappingWriter(key, of(info.value_type), info.key_type)
             case infos.EnumType():
                 return writers.EnumWriter(kind)
             case infos.DateTimeType() | infos.TimeType():

@@ -1,10 +1,6 @@
-"""Converts a form with marks to its declared type. msgspec makes each record, from the inside out.
+"""Converts a form with marks to its declared type. It makes each record, from the inside out."""
 
-msgspec runs a record's `__post_init__`, which may check it, or compute further attributes. But the
-sender has run it too, and a second run may make a new ID, or add a prefix again. With
-`KEEPS_FIELDS`, each field that it changes therefore gets the value that was sent.
-"""
-
+import contextlib
 import functools
 import typing
 from typing import Any, Final
@@ -12,34 +8,22 @@ from typing import Any, Final
 import msgspec
 from msgspec import inspect as infos
 
-from shard_coordinator.codec.annotations import substituted
-from shard_coordinator.codec.parts import saved_fields
+from shard_coordinator.codec.annotations import type_info
 from shard_coordinator.codec.pydantic_dataclasses import is_pydantic_class
 from shard_coordinator.codec.typed_loads import part_types
+from shard_coordinator.values.conversion import convert
 from shard_coordinator.values.descriptions import SCALARS
+from shard_coordinator.values.hooks import keeping_fields, make_record, without_hook
 from shard_coordinator.values.marks import Code, Mark, as_key, encode_plain, without_marks
 from shard_coordinator.values.model_notes import with_notes
 from shard_coordinator.values.models import read_model, validate
+from shard_coordinator.values.part_annotations import annotation_of
 from shard_coordinator.values.records import class_of
 from shard_coordinator.values.subclasses import Subclass, as_subclass, find_subclass, hook_of
 from shard_coordinator.values.walks import replace_parts, set_field
 
 _CLASSES_MAX: Final = 1024
-_BINARY: Final = (bytes, bytearray, memoryview)  # or else msgspec would take a text for Base64
 _RECORDS: Final = (infos.DataclassType, infos.StructType)
-_encode_parts: Final = msgspec.msgpack.Encoder(
-    enc_hook=lambda part: getattr(part, "__dict__", id(part))
-).encode
-
-
-def convert_custom(kind: Any, form: Any) -> Any:
-    """Convert to `object`, or to a class of Pydantic for which the sender's type has another."""
-    return form if isinstance(form, kind) else validate(kind, form)
-
-
-def convert(form: Any, kind: Any) -> Any:
-    """Convert a form without marks."""
-    return msgspec.convert(form, kind, builtin_types=_BINARY, dec_hook=convert_custom)
 
 
 class Reader:
@@ -52,7 +36,9 @@ class Reader:
 
     def read(self, form: Any, kind: Any, info: Any) -> Any:
         """Raises whatever msgspec or the type's own code raises."""
-        value = convert(self._prepare(info, form), kind)
+        return self._with_subclasses(convert(self._prepare(info, form), kind))
+
+    def _with_subclasses(self, value: Any) -> Any:
         if not self._subclassed:
             return value
         return replace_parts(value, lambda part: self._subclassed.get(id(part), (0, part))[1])
@@ -85,49 +71,95 @@ class Reader:
                 return validate(info.cls, without_marks(mark.form))
             return self._record(info, mark.form, keeps_fields=False)
         record = self._record(info, mark.form, keeps_fields=self._keeps_fields)
-        if (subclass := find_subclass(kind, Subclass(*mark.detail))) is not kind:
-            self._subclassed[id(record)] = record, as_subclass(record, subclass)
+        sent = Subclass(*mark.detail)
+        if (subclass := find_subclass(kind, sent)) is not kind:
+            self._subclassed[id(record)] = record, self._as(subclass, sent, record, info, mark.form)
         return record
+
+    def _as(self, subclass: Any, sent: Subclass, record: Any, info: Any, form: Any) -> Any:
+        """Return a copy of the record in the subclass, whose own hook has run on it."""
+        narrowed = _narrowed_fields(subclass, info.cls)
+
+        def narrow(name: str, part: Any) -> Any:
+            with contextlib.suppress(msgspec.ValidationError):
+                part = convert(part, narrowed[name]) if name in narrowed else part
+            return self._with_subclasses(part)
+
+        def reread(name: str) -> Any:
+            return narrow(name, self._reread(info, form, name))
+
+        def run_hook() -> Any:
+            # It has accepted the sender's arguments, but may need an `InitVar`, or reject its own
+            # result. That matters only if it computes an attribute.
+            with contextlib.suppress(*() if sent.has_attributes else (Exception,)):
+                hook(copy)
+            return copy
+
+        copy = as_subclass(record, subclass)
+        fields = {one.name: narrow(one.name, getattr(record, one.name)) for one in info.fields}
+        for name, part in fields.items():
+            set_field(copy, name, part)
+        # An inherited hook may compute an attribute with a method that the subclass overrides.
+        hook = hook_of(subclass)
+        if hook is None or (hook is hook_of(type(record)) and not sent.has_attributes):
+            return copy
+        try:
+            return keeping_fields(fields, run_hook, reread)
+        except Exception:
+            if not sent.may_arrive_as_base:
+                raise
+        return self._with_subclasses(self._record(info, form, keeps_fields=self._keeps_fields))
 
     def _prepare_parts(self, info: Any, form: Any) -> Any:
         ready = form.copy()
         for step, part_info in part_types(info, form):
             ready[step] = self._prepare(part_info, form[step])
         if hasattr(info, "key_type") and not SCALARS.issuperset(map(type, form)):
-            return {as_key(self._prepare(info.key_type, key)): ready[key] for key in form}
+            keys = [as_key(self._prepare(info.key_type, key)) for key in form]
+            if len(set(convert(keys, list[annotation_of(info.key_type)]))) < len(keys):  # type: ignore[misc]
+                raise ValueError("two keys of a dict would become one")
+            return dict(zip(keys, ready.values(), strict=True))
         return ready
 
     def _record(self, info: Any, form: Any, *, keeps_fields: bool) -> Any:
-        ready, kind = self._prepare_parts(info, form), class_of(info)
-        sent = dict(part_types(info, form)) if keeps_fields and hook_of(kind) else {}
-        before = {step: _snapshot(ready[step]) for step in sent}
+        count, kind = len(self._subclassed), class_of(info)
+        ready, hook = self._prepare_parts(info, form), hook_of(kind)
         try:
-            record = convert(ready, info.cls)
+            converted = convert(ready, info.cls if hook is None else without_hook(info.cls))
         except msgspec.ValidationError as error:
             raise ValueError(f"in a {kind.__name__}: {error}") from error
-        for name, step, _ in saved_fields(kind) if sent else ():
-            if step in sent and _snapshot(getattr(record, name, None)) != before[step]:
-                is_intact = _snapshot(ready[step]) == before[step]
-                part = ready[step] if is_intact else self._prepare(sent[step], form[step])
-                set_field(record, name, convert(part, _annotations_of(info.cls)[name]))
-        return record
+        if hook is None:
+            return converted
+        if len(self._subclassed) > count:
+            converted = self._with_subclasses(converted)
+        parts = msgspec.structs.asdict(converted)
+        fields = {name: part for name, part in parts.items() if part is not msgspec.UNSET}
+        make = functools.partial(make_record, kind, info, fields, hook)
+        if not keeps_fields:
+            return make()
+        return keeping_fields(
+            fields, make, lambda name: self._with_subclasses(self._reread(info, form, name))
+        )
 
-
-def _snapshot(part: Any) -> object:
-    """A hook may turn a declared text into an enum, as at the sender. That is no change here."""
-    try:
-        return _encode_parts(part)
-    except TypeError, ValueError, OverflowError, RecursionError:
-        return object()  # which equals no other snapshot
+    def _reread(self, info: Any, form: Any, name: str) -> Any:
+        """Convert one field of a record again."""
+        index, field = next(one for one in enumerate(info.fields) if one[1].name == name)
+        if type(form) is list:
+            form = dict(enumerate(form[info.tag is not None :]))
+        if (step := index if getattr(info, "array_like", False) else field.encode_name) in form:
+            return convert(self._prepare(field.type, form[step]), annotation_of(field.type))
+        return field.default_factory() if callable(field.default_factory) else field.default
 
 
 @functools.lru_cache(maxsize=_CLASSES_MAX)
-def _annotations_of(kind: Any) -> dict[str, Any]:
-    record = typing.get_origin(kind) or kind
-    variables = getattr(record, "__parameters__", ())
-    arguments = dict(zip(variables, typing.get_args(kind), strict=False))
-    hints = typing.get_type_hints(record)
-    return {name: substituted(hint, arguments) for name, hint in hints.items()}
+def _narrowed_fields(subclass: Any, base: Any) -> dict[str, Any]:
+    """Return the annotation of each field that the subclass declares with another type."""
+    declared = {field.name: annotation_of(field.type) for field in type_info(base).fields}
+    try:
+        own = {field.name: annotation_of(field.type) for field in type_info(subclass).fields}
+    except NameError, TypeError:  # msgspec need not support a subclass
+        return {}
+    return {name: one for name, one in own.items() if one != declared[name]}
 
 
 def _member_for(info: Any, form: Any) -> Any:

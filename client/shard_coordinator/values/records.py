@@ -1,5 +1,6 @@
 """The writer of a dataclass, an attrs class, a `Struct` or a `TypedDict`."""
 
+import sys
 import typing
 from collections.abc import Collection
 from itertools import chain, repeat
@@ -15,9 +16,9 @@ from shard_coordinator.values.marks import Code, Mark
 from shard_coordinator.values.misfits import MisfitError
 from shard_coordinator.values.subclasses import (
     describe_subclass,
+    further_attributes,
     hook_of,
     lost_field,
-    require_only_fields,
 )
 from shard_coordinator.values.writers import AS_IT_IS, DICTS, Writer, forms_of
 
@@ -26,6 +27,17 @@ def class_of(info: Any) -> Any:
     """Return the class of a type of `msgspec.inspect`, without its arguments, or else None."""
     kind = getattr(info, "cls", None)
     return typing.get_origin(kind) or kind
+
+
+def local_fields(kind: Any) -> frozenset[str]:
+    """Return attrs' private fields that have a default and that `==` ignores, such as a lock."""
+    return frozenset(
+        field.name
+        for field in getattr(kind, "__attrs_attrs__", ())
+        if field.name.startswith("_")
+        and not field.eq
+        and field.default is not sys.modules["attr"].NOTHING
+    )
 
 
 def _checks_input(kind: type) -> bool:
@@ -45,16 +57,19 @@ class RecordWriter(Writer):
         self._kind: Final = class_of(info)
         self._keys: Final = {field.name: field.encode_name for field in info.fields}
         self._writers: Final = fields
+        self._local: Final = local_fields(self._kind)
         self._checked: Final = [
             (name, writer.plain_kinds, writer)
             for name, writer in zip(self._keys, fields, strict=True)
-            if writer is not AS_IT_IS
+            if writer is not AS_IT_IS and name not in self._local
         ]
         self._tag: Final = getattr(info, "tag", None)
         self._is_array: Final = getattr(info, "array_like", False)
         # msgspec reads the private fields of an attrs class, but does not write them.
         is_attrs = hasattr(self._kind, "__attrs_attrs__")
-        hides_fields = is_attrs and any(name.startswith("_") for name in self._keys)
+        hides_fields = is_attrs and any(
+            name.startswith("_") for name in self._keys.keys() - self._local
+        )
         self._usual_kind: Final = None if hides_fields or is_key else self._kind
         if self._usual_kind is not None and not self._checked:
             self.plain_kinds = frozenset({self._kind})
@@ -98,6 +113,8 @@ class RecordWriter(Writer):
     def _as_data(self, value: Any, changes: dict[str, Any]) -> Any:
         """Return the declared fields, as msgspec would write them."""
         parts = {name: getattr(value, name, UNSET) for name in self._keys} | changes
+        for name in self._local:
+            del parts[name]
         if self._is_array:
             return [*parts.values()] if self._tag is None else [self._tag, *parts.values()]
         if getattr(getattr(self._kind, "__struct_config__", None), "omit_defaults", False):
@@ -129,9 +146,11 @@ class RecordWriter(Writer):
         if kind is self._kind or not self._is_request:
             return self._as_data(value, self._changes(value))
         self._require_known(value, names, self._keys)
-        require_only_fields(value, self._kind)
+        further = further_attributes(value)
+        if further and hook_of(kind) is None:  # or else the reader may compute them
+            raise lost_field(value, further[0], self._kind)
         form = self._as_data(value, self._changes(value))
-        subclass = describe_subclass(kind, self._kind)
+        subclass = describe_subclass(kind, self._kind)._replace(has_attributes=bool(further))
         if not self._is_key:
             return Mark(Code.SUBCLASS, form, subclass)
         if not subclass.may_arrive_as_base:

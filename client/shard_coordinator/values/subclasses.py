@@ -32,6 +32,7 @@ class Subclass(NamedTuple):
     module: str
     qualname: str
     may_arrive_as_base: bool
+    has_attributes: bool = False  # beside its fields, which its hook must compute
 
 
 def hook_of(kind: type) -> Any:
@@ -64,14 +65,16 @@ def _describe(kind: Any, base: Any) -> Subclass:
     return Subclass(*name_of(kind), adds and not overrides)
 
 
-def require_only_fields(record: Any, base: type) -> None:
-    """Refuse a subclass that is no dataclass itself, and gets further attributes in `__init__`."""
+def further_attributes(record: Any) -> list[str]:
+    """Return the attributes that are no fields, except those that are computed when needed."""
     kind: Any = type(record)
-    if hook_of(kind) is None:  # or else the reader may compute them
-        for name in getattr(record, "__dict__", {}).keys() - (attributes_of(kind) or ()):
-            is_cached = isinstance(getattr(kind, name, None), functools.cached_property)
-            if not (is_cached or name.startswith("__")):
-                raise lost_field(record, name, base)
+    return [
+        name
+        for name in getattr(record, "__dict__", ())
+        if name not in (attributes_of(kind) or ())
+        and not name.startswith("__")
+        and not isinstance(getattr(kind, name, None), functools.cached_property)
+    ]
 
 
 def lost_field(value: object, name: object, declared: type) -> MisfitError:
@@ -104,7 +107,7 @@ def _subclasses(kind: Any) -> Iterator[type]:
 
 
 def as_subclass(record: Any, kind: Any) -> Any:
-    """Return a copy of the record in a subclass, whose own `__post_init__` changes no field."""
+    """Return a copy of the record in a subclass, without running any of its code."""
     if isinstance(record, msgspec.Struct):
         copy = msgspec.Struct.__copy__(record)  # type: ignore[attr-defined]
         vars(object)["__class__"].__set__(copy, kind)  # no other way skips `__post_init__`
@@ -115,8 +118,4 @@ def as_subclass(record: Any, kind: Any) -> Any:
         vars(copy).update(vars(record))
     for name in names:
         set_field(copy, name, getattr(record, name))
-    if (hook := hook_of(kind)) is not hook_of(type(record)) and hook is not None:
-        hook(copy)
-        for name in names:
-            set_field(copy, name, getattr(record, name))
     return copy

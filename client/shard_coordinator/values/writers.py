@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from datetime import UTC, datetime, time
 from itertools import chain, repeat
 from operator import attrgetter, is_
+from types import GenericAlias
 from typing import Any, Final
 
 import msgspec
@@ -23,8 +24,9 @@ from msgspec.msgpack import Ext
 from shard_coordinator.codec.parts import attributes_of
 from shard_coordinator.codec.plain_values import in_own_order
 from shard_coordinator.values.descriptions import SCALARS, SEQUENCES, TEXT_KINDS, describe
-from shard_coordinator.values.marks import Code, Mark
+from shard_coordinator.values.marks import Code, Mark, encode_form
 from shard_coordinator.values.misfits import MisfitError
+from shard_coordinator.values.part_annotations import annotation_of, classes_of
 from shard_coordinator.values.zones import describe_time, needs_description
 
 DICTS: Final[Any] = (dict, getattr(builtins, "frozendict", dict))  # since Python 3.15
@@ -158,11 +160,12 @@ class TupleWriter(Writer):
 class MappingWriter(Writer):
     """For a dict. It also takes a subclass, in that one's own order, and a record."""
 
-    def __init__(self, key: Writer, item: Writer) -> None:
+    def __init__(self, key: Writer, item: Writer, key_info: Any) -> None:
         self._key: Final = key
         self._item: Final = item
-        if key is item is AS_IT_IS:
-            self.plain_kinds = frozenset({dict})
+        self._key_kinds: Final = classes_of(key_info)
+        self._key_set: Final = GenericAlias(set, annotation_of(key_info))
+        self._converts_keys: Final = not isinstance(key, UntypedWriter)
 
     def form(self, value: Any) -> Any:
         """See `Writer`."""
@@ -174,15 +177,31 @@ class MappingWriter(Writer):
         if new_keys is not keys:
             pairs = zip(new_keys, keys, strict=True)
             new_keys = [key if new is key else Mark(Code.KEY, new) for new, key in pairs]
+        elif not self._stay_apart(keys):  # the reader checks those with marks
+            raise MisfitError(value, "has two keys that would become one in the declared type")
         elif new_items is items:
             return entries
         return dict(zip(new_keys, new_items, strict=True))
+
+    def _are_declared(self, keys: Iterable[Any]) -> bool:
+        return not self._converts_keys or self._key_kinds.issuperset(map(type, keys))
+
+    def _stay_apart(self, keys: Collection[Any]) -> bool:
+        """A conversion may make two keys equal, such as a UUID and its text."""
+        if len(keys) < 2 or self._are_declared(keys):
+            return True
+        try:
+            converted = msgspec.msgpack.decode(encode_form(list(keys)), type=self._key_set)
+        except Exception:  # noqa: BLE001 - the encoder or the reader names such a key
+            return True
+        return len(converted) == len(keys)
 
     def are_plain(self, values: Collection[Any]) -> bool:
         """See `Writer`."""
         return (
             {dict}.issuperset(map(type, values))
-            and self._key.are_plain(list(chain.from_iterable(values)))
+            and self._key.are_plain(keys := list(chain.from_iterable(values)))
+            and self._are_declared(keys)
             and self._item.are_plain(list(chain.from_iterable(map(dict.values, values))))
         )
 

@@ -121,3 +121,17 @@ def test_pydantics_error_keeps_its_problems_without_their_inputs(declared):
     assert (problem["type"], problem["loc"]) == ("too_short", ("password",))
     for one in error, UpstreamError(1, error), UpstreamError(1, pydantic.SecretStr("hunter2")):
         assert b"hunter2" not in encode_value(describe_error(one))
+
+
+class Member(pydantic.BaseModel):
+    password: str = pydantic.Field(exclude=True, repr=False)
+
+
+@attrs.define
+class Session:
+    _token: str = attrs.field(default="", eq=False, repr=False)
+
+
+@pytest.mark.parametrize("detail", [Member(password="hunter2"), Session("hunter2")], ids=type)
+def test_an_error_does_not_reveal_a_hidden_field(detail):
+    assert b"hunter2" not in encode_value(describe_error(UpstreamError(1, [detail])))

@@ -109,6 +109,11 @@ def changed(record, **fields):
     return record
 
 
+@pydantic.dataclasses.dataclass
+class Country:
+    code: Annotated[str, pydantic.StringConstraints(pattern="^[a-z]+$", to_upper=True)]
+
+
 EXACT = {
     "zones and unset fields": (
         Order,
@@ -120,6 +125,7 @@ EXACT = {
     "hook that changes a model": (Retry, Retry(Order())),
     "root model": (Payment, Payment(Cash())),
     "subclass": (Card, PrintableCard()),
+    "pattern before a change of case": (Country, Country("de")),
     "validator of a dataclass": (Deposit, Deposit(1, fee=2)),
     "dataclass with Pydantic's type": (list[Hook], [Hook("https://shop.test", REPEATED)]),
 }

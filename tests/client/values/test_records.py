@@ -1,13 +1,15 @@
 """What arrives exactly, what is converted to its declared type, and what is refused by name."""
 
+import abc
 import enum
 import functools
+import threading
 from collections import Counter, OrderedDict, defaultdict
-from collections.abc import Mapping
-from dataclasses import dataclass, field, make_dataclass
+from collections.abc import Collection, Mapping, Sequence
+from dataclasses import InitVar, dataclass, field, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
-from typing import Any, NamedTuple, TypedDict
+from typing import Annotated, Any, NamedTuple, TypedDict
 from uuid import UUID, uuid4
 from zoneinfo import ZoneInfo
 
@@ -140,6 +142,119 @@ class Shifting(tzinfo):
         return None
 
 
+@dataclass(frozen=True)
+class Frozen:
+    tags: Collection[int]
+    weights: Sequence[float] = ()
+    names: Sequence[str] = ()
+
+    def __post_init__(self):
+        object.__setattr__(self, "tags", frozenset(self.tags))
+        object.__setattr__(self, "weights", tuple(self.weights))
+        object.__setattr__(self, "names", tuple(f"t/{name}" for name in self.names))
+
+
+@dataclass
+class Totals:
+    cents: dict[str, float]
+
+    def __post_init__(self):
+        self.cents = defaultdict(float, {key: one + 1 for key, one in self.cents.items()})
+
+
+@dataclass
+class Stack[T]:
+    items: list[T]
+
+    def __post_init__(self):
+        self.items.reverse()
+
+
+class IdStack(Stack[UUID]):
+    pass
+
+
+@attrs.define
+class Counted:
+    count = attrs.field(validator=attrs.validators.gt(0))
+
+    def __attrs_post_init__(self):
+        self.count += 1
+
+
+class Packed(msgspec.Struct, tag=True, array_like=True):
+    size: Annotated[int, msgspec.Meta(gt=0)]
+    steps: list[Command] = []
+
+    def __post_init__(self):
+        self.steps.append(Negative(self.size))
+
+
+@dataclass
+class Ticket:
+    tags: list[str]
+    unit: str = "g"
+
+
+@dataclass
+class UrgentTicket(Ticket):
+    def __post_init__(self):
+        self.tags.append("urgent")
+
+
+@dataclass
+class ParsedTicket(Ticket):
+    text: InitVar[str] = ""
+
+    def __post_init__(self, text):
+        self.tags = text.split()
+
+
+@dataclass
+class SplitTicket(Ticket):
+    def __post_init__(self):
+        self.text, self.tags = self.tags, self.tags.split()
+
+
+@dataclass
+class MetricTicket(Ticket):
+    unit: Unit = Unit.KG
+
+    def __post_init__(self):
+        self.label = self.unit.name
+
+
+@dataclass
+class Batch:
+    commands: list[Command]
+
+    def __post_init__(self):
+        self.first = self.commands[0]
+        self.total = sum(one.sign() * one.cents for one in self.commands)
+
+
+@dataclass
+class Shape(abc.ABC):
+    size: float
+
+    def __post_init__(self):
+        self.size, self.label = round(self.size), self.name()
+
+    @abc.abstractmethod
+    def name(self): ...
+
+
+class Square(Shape):
+    def name(self):
+        return "square"
+
+
+@attrs.define
+class Guarded:
+    at: datetime
+    _lock: Any = attrs.field(factory=threading.Lock, eq=False)
+
+
 def nested_file(depth):
     return File("a", parts=[nested_file(depth - 1)] if depth else [])
 
@@ -168,6 +283,14 @@ EXACT = {
     "hook": (File, File("a")),
     "deep hooks": (File, nested_file(40)),
     "hook that converts": (tuple[Weight, datetime], (Weight("KG"), LATE)),
+    "hook that chooses containers": (set[Frozen], {Frozen([7, 15, 23], [1.0], ["a"])}),
+    "hook that chooses a dict": (Totals, Totals({"a": 1.0})),
+    "hook of a generic base": (IdStack, IdStack([ID, uuid4()])),
+    "hook without annotations": (Counted, Counted(1)),
+    "hook of an array": (Packed, Packed(1, [Close(2)])),
+    "subclass whose hook appends": (Ticket, UrgentTicket([])),
+    "subclass with an InitVar": (Ticket, ParsedTicket([], text="a b")),
+    "subclass with a narrower field": (Ticket, MetricTicket([])),
     "private field": (Basket, Basket(["book"])),
     "untyped": (Any, {(1, 2): [{"a"}, Counter("aa"), moved, Place(1, 2), Unit.KG, bytearray(1)]}),
     "untyped default": (Any, defaultdict(list, a=[LATE])),
@@ -176,6 +299,9 @@ CONVERTED = {
     "dict": (list[Line], [{"weight": 2}], [Line(2.0)]),
     "dict through a hook": (list[Weight], [{"unit": "KG"}, Weight("kg")], [Weight("kg")] * 2),
     "tuple": (list[Line], (Line(2, Unit.KG),), [Line(2.0, "kg")]),
+    "int beside a hook": (Frozen, Frozen([], [1]), Frozen([], [1.0])),
+    "subclass whose hook rejects its result": (Ticket, SplitTicket("a b"), Ticket(["a", "b"])),
+    "keys": (dict[str, int], {ID: 1, Unit.KG: 2}, {str(ID): 1, "kg": 2}),
     "copy": (Line, make_dataclass("Line", ["weight"])(1.0), Line(1.0)),
     "copy of an enum": (Size, enum.Enum("Size", "SMALL").SMALL, Size.SMALL),
     "own order": (Mapping[str, int], moved, {"b": 2, "a": 1}),
@@ -197,6 +323,10 @@ REFUSED = {
     "other names": (Place, NamedTuple("Swapped", [("lon", int), ("lat", int)])(1, 2), "Swapped"),
     "large int": (list[Line], [Line(1.0)] * 20 + [Line(2**60 + 1)], r"request\[20\]\.weight"),
     "subclass as a key": (set[Command], {Close()}, "in a set or as a key"),
+    "key and its text": (dict[str, Any], {ID: 1, str(ID): 2}, r"request \(dict\) has two keys"),
+    "key and its value": (dict[Size, int], {Size.SMALL: 1, 1: 2}, "two keys"),
+    "keys with parts": (dict[tuple[Decimal, int], int], {("1", 1): 1, ("1.0", 1): 2}, "two keys"),
+    "keys among many": (list[dict[UUID, int]], [{}] * 20 + [{ID: 1, ID.hex: 2}], r"\[20\]"),
     "untyped Decimal": (dict[str, Any], {"a": [Decimal(1)]}, r"request\['a'\]\[0\] \(Decimal\)"),
     "untyped enum": (Any, [Colour.RED], r"request\[0\] \(Colour\)"),
     "untyped record": (Any, [Line(1.0)], r"request\[0\] \(Line\)"),
@@ -262,6 +392,53 @@ def test_an_owner_without_the_subclass_takes_only_one_that_adds_methods():
 
 def test_a_hook_computes_its_attributes_at_the_reader():
     assert carry(Line, CheckedLine(2.0)).is_heavy
+
+
+def test_an_inherited_hook_uses_the_methods_of_the_subclass():
+    arrived = carry(Shape, Square(2.2))
+    assert (exactly(arrived), arrived.label) == (exactly(Square(2)), "square")
+
+
+def test_an_int_for_a_float_does_not_run_a_hook_twice():
+    runs = []
+    kind = make_dataclass(
+        "Parcel", [("kg", float)], namespace={"__post_init__": lambda self: runs.append(self.kg)}
+    )
+    carry(kind, kind(1))
+    assert exactly(runs) == exactly([1, 1.0])
+
+
+def test_a_hook_sees_the_subclasses_of_its_parts():
+    arrived = carry(Batch, Batch([Negative(5), Command(1)]))
+    assert arrived.total == -4
+    assert arrived.first is arrived.commands[0]
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "text"),
+    [(Packed, ["Packed", 0], "> 0|>= 1"), (Counted, {"count": 0}, "> 0"), (Counted, {}, "missing")],
+)
+def test_a_record_with_a_hook_is_still_checked(kind, value, text):
+    with pytest.raises(ValueError, match=text):
+        carry(kind, value)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value", "reader"),
+    [
+        (dict[Command, int], {Command(1): 1, Labelled(1): 2}, None),
+        (dict[datetime, int], {LATE: 1, LATE.isoformat(): 2}, None),
+        (dict[Refund, int], {Refund(1, "a"): 1, Refund(1, "b"): 2}, dict[Command, int]),
+    ],
+)
+def test_the_reader_refuses_keys_with_marks_that_become_one(kind, value, reader):
+    with pytest.raises(ValueError, match="two keys"):
+        carry(kind, value, reader=reader)
+
+
+@pytest.mark.parametrize("at", [LATE, LATE.astimezone(UTC)])
+def test_a_private_field_that_equality_ignores_is_not_sent(at):
+    assert carry(Guarded, Guarded(at)) == Guarded(at)
 
 
 def test_a_hook_changes_the_fields_of_a_sender_that_has_none():
