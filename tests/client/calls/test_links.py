@@ -179,7 +179,7 @@ async def test_an_owner_keeps_no_message_above_the_limit():
 
 
 def test_a_later_version_may_add_fields_to_a_call():
-    extended = frames.encode([[0, 1, "sum", "key", b"", 1.0, True, None, 0, b"", b"", "new"]])
+    extended = frames.encode([[0, 1, "sum", "key", b"", 1.0, True, None, 0, b"", b"", None, "new"]])
     assert frames.decode_from_caller(extended) == [Ask(1, "sum", "key", b"", 1.0, True, None)]
 
 
