@@ -30,7 +30,7 @@ _HINTS_BY_REASON: Final = {
     "executor_not_found": "see `shardctl executor list`",
     "shard_not_found": "see `shardctl shard list` and `shardctl shard wakes`",
     "job_not_found": "see `shardctl job list`",
-    "message_not_found": "see `shardctl message list --state dead`",
+    "message_not_found": "see `shardctl message list`",
     "shard_unassigned": "see `shardctl status`",
     "route_not_found": "if the nodes are older than this shardctl, upgrade them first",
     "decision_not_found": "see `shardctl balance history`",

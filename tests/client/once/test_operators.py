@@ -59,12 +59,32 @@ async def test_an_overdue_message_is_listed_and_cannot_be_dropped(bank, shardctl
     assert bank.column("status") == ["new", "new"]
 
 
+@on_all_databases
+async def test_force_drops_a_message_that_waits_for_a_deploy(bank, shardctl):
+    await bank.add()
+    await bank.ask("ann", "", send("bob", "x", after=2, name="x"), send("ann", "y", after=900))
+    bank.db.execute("UPDATE shard_message SET method = 'newer', is_ordered = 1 WHERE name = 'x'")
+    await bank.cluster.advance(5)
+    await bank.ask("ann", "", send("bob", "held back"))
+    await bank.cluster.run_jobs(70)
+    (waiting,) = (await shardctl("list --method newer -o name")).out.split()
+    (timer,) = bank.db.execute("SELECT id FROM shard_message WHERE state_key = 'ann'")[0]
+    assert "see `drop --force`" in (await shardctl(f"drop {waiting} --yes")).err
+    assert (await shardctl(f"drop {waiting} {timer} --force --yes")).status == 3
+    assert (bank.saved("bob"), len(bank.column("id"))) == (None, 3)
+
+    assert "dropped 1 message" in (await shardctl(f"drop {waiting} --force --yes")).err
+    await bank.cluster.until(lambda: bank.saved("bob") == ["held back"])
+    assert bank.column("id") == [timer]
+
+
 @pytest.mark.parametrize(
     ("line", "status", "words"),
     [
         ("drop --all", 2, "pass --yes"),
         ("drop --all --dry-run", 0, "would drop 2 messages"),
         ("retry {id} --dry-run", 0, "would retry 1 message"),
+        ("drop --all --force --yes", 2, "--force needs the IDs"),
         ("retry", 2, "either the IDs"),
         ("retry {id} --all", 2, "either the IDs"),
         ("drop {id} nothing --yes", 3, "'nothing' is no dead message"),

@@ -4,6 +4,7 @@ import contextlib
 import itertools
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, datetime
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -122,20 +123,31 @@ async def retry(session: Session, *, ids: Sequence[str], takes_all: bool, **scop
 
 @command(message, "drop", is_change=True)
 @_choice_options
+@click.option("--force", is_flag=True, help="Also accept the IDs of overdue messages.")
 @yes_option
 async def drop(
-    session: Session, *, ids: Sequence[str], takes_all: bool, yes: bool, **scope: Any
+    session: Session, *, ids: Sequence[str], takes_all: bool, force: bool, yes: bool, **scope: Any
 ) -> None:
     """Delete dead messages, which then never take effect.
 
     If an ID is not that of a dead message of the namespace, nothing changes, and the status is 3.
+
+    A message whose receiver lacks its method or a field, as after a rollback, never dies, and holds
+    back its sender's later ones. `--force` deletes it. But an overdue message that is being
+    delivered at that moment can still take effect.
     """
+    if force and takes_all:
+        raise click.UsageError("--force needs the IDs of messages, and not --all")
     with _opened(session, **scope) as messages:
-        chosen = _choose(session, messages, ids, takes_all=takes_all, table=scope["table"])
-    warning = f"This deletes {counted(len(chosen), 'dead message')} for good."
+        chosen = _choose(
+            session, messages, ids, takes_all=takes_all, table=scope["table"], with_overdue=force
+        )
+    warning = f"This deletes {counted(len(chosen), 'message')} for good."
+    if force:
+        warning += " One that is being delivered can still take effect."
     confirm(warning, session.namespace, skip=yes or session.is_dry_run or not chosen)
     with _opened(session, **scope) as messages:  # a connection might not outlast the prompt
-        _change(session, messages.drop, chosen, "drop", "dropped")
+        _change(session, partial(messages.drop, with_overdue=force), chosen, "drop", "dropped")
 
 
 def _choose(
@@ -145,18 +157,22 @@ def _choose(
     *,
     takes_all: bool,
     table: str | None,
+    with_overdue: bool = False,
 ) -> list[str]:
     """Return the IDs to change. They are read first, so one that dies again is retried once."""
     if bool(ids) == takes_all:
         raise click.UsageError("pass either the IDs of messages, or --all")
     if not takes_all:
-        dead = {one for batch in _batches(ids) for one in messages.dead_among(batch)}
-        if missing := [one for one in ids if one not in dead]:
-            raise errors.NotFound(
-                f"{missing[0]!r} is no dead message of {session.namespace}; nothing was changed",
-                reason="message_not_found",
-            )
-        return sorted(dead)
+        chosen = {
+            one for some in _batches(ids) for one in messages.among(some, with_overdue=with_overdue)
+        }
+        if missing := [one for one in ids if one not in chosen]:
+            states = "dead or overdue" if with_overdue else "dead"
+            text = f"{missing[0]!r} is no {states} message of {session.namespace}"
+            if messages.among(missing[:1], with_overdue=True):
+                text += ", but an overdue one, which is still retried (see `drop --force`)"
+            raise errors.NotFound(f"{text}; nothing was changed", reason="message_not_found")
+        return sorted(chosen)
     found = messages.oldest(COUNT_MAX, is_dead=True)
     # Staging and production can have the same namespace, and differ only in their tables.
     tables = {one.table if one.namespace == session.namespace else one.from_table for one in found}

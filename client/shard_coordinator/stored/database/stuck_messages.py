@@ -84,43 +84,47 @@ class StuckMessages:
         return sorted((_stuck(*row) for row in rows), key=lambda one: (one.due_ms, one.id))
 
     def _select(self, columns: str, limit: int, *, is_dead: bool) -> Statement:
-        now = now_ms(self._connection)
         if is_dead:
-            is_stuck = statement(t"due_ms <= {now} AND status = 'dead'")
+            is_stuck = statement(t"due_ms <= {now_ms(self._connection)} AND status = 'dead'")
         else:
-            is_stuck = statement(t"due_ms < {now} - {1000 * OVERDUE_S} AND status <> 'dead'")
+            is_stuck = self._is_overdue()
         return statement(
             t"SELECT {Statement(columns)} FROM shard_message"
             t" {index_hint(self._kind, 'shard_message_due')}"
             t" WHERE {is_stuck} AND {self._is_own} ORDER BY due_ms, id LIMIT {limit}"
         )
 
-    def dead_among(self, ids: Sequence[str]) -> list[str]:
-        """Return those that are dead."""
-        query = statement(t"SELECT id FROM shard_message WHERE {self._is_dead(ids)}")
+    def among(self, ids: Sequence[str], *, with_overdue: bool) -> list[str]:
+        """Return those that are dead, and on request the overdue ones."""
+        is_chosen = self._is_chosen(ids, with_overdue=with_overdue)
+        query = statement(t"SELECT id FROM shard_message WHERE {is_chosen}")
         return [text_of(one) for (one,) in self._connection.query("id", query)]
 
     def retry(self, ids: Sequence[str]) -> int:
         """Make those that are dead due now, as if they were new. Return how many."""
         now = now_ms(self._connection)
-        return self._change_dead(
-            statement(
+        return self._connection.execute(
+            *statement(
                 t"UPDATE shard_message SET status = 'new', attempts = 0, failed_ms = NULL,"
                 t" due_ms = {now}, next_ms = {now}, claim_ms = {now}"
-            ),
-            ids,
+                t" WHERE {self._is_chosen(ids, with_overdue=False)}"
+            )
         )
 
-    def drop(self, ids: Sequence[str]) -> int:
-        """Remove those that are dead. Return how many."""
-        return self._change_dead(Statement("DELETE FROM shard_message"), ids)
+    def drop(self, ids: Sequence[str], *, with_overdue: bool = False) -> int:
+        """Remove those that `among` returns. Return how many."""
+        is_chosen = self._is_chosen(ids, with_overdue=with_overdue)
+        return self._connection.execute(*statement(t"DELETE FROM shard_message WHERE {is_chosen}"))
 
-    def _change_dead(self, change: Statement, ids: Sequence[str]) -> int:
-        return self._connection.execute(*statement(t"{change} WHERE {self._is_dead(ids)}"))
+    def _is_chosen(self, ids: Sequence[str], *, with_overdue: bool) -> Statement:
+        is_named, is_stuck = self._connection.is_among("id", ids), Statement("status = 'dead'")
+        if with_overdue:
+            is_stuck = statement(t"({is_stuck} OR ({self._is_overdue()}))")
+        return statement(t"{is_named} AND {is_stuck} AND {self._is_own}")
 
-    def _is_dead(self, ids: Sequence[str]) -> Statement:
-        is_chosen = self._connection.is_among("id", ids)
-        return statement(t"{is_chosen} AND status = 'dead' AND {self._is_own}")
+    def _is_overdue(self) -> Statement:
+        now = now_ms(self._connection)
+        return statement(t"due_ms < {now} - {1000 * OVERDUE_S} AND status <> 'dead'")
 
 
 def _equals(column: str, value: str | None) -> Statement:
