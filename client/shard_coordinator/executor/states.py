@@ -176,7 +176,10 @@ class ShardStates[T]:
     def check_inputs(self, what: str, names: Sequence[str]) -> None:
         """Raise TypeError if a function names an input that this state lacks."""
         if "stored" in names and self._store is None:
-            raise TypeError(f"{what} takes `stored`, but `state` is not a `Stored`")
+            raise TypeError(
+                f"{what} takes `stored`, but `state` is not a `Stored`; let the generator yield"
+                " a state that has the `StoredValue` of its `store.use` block"
+            )
 
     @contextlib.asynccontextmanager
     async def _job_inputs(self, shard: Shard) -> AsyncIterator[dict[str, object]]:

@@ -219,15 +219,20 @@ class LocalCluster:
     async def advance_to_timer(self) -> None:
         """Skip to the next message of `StoredValue.send` as `run_jobs` does, and let it run.
 
-        Raises AssertionError if none waits for an executor of this cluster.
+        The messages that are already due run first, as they may set or cancel a timer. Those that
+        it sends without a delay run too. Raises AssertionError if no later one waits for an
+        executor of this cluster.
         """
         await self.settle()
         couriers = timers.couriers_of(self._executors())
-        if (at_ms := await timers.next_timer_ms(couriers)) == math.inf:
+        at_ms = await timers.next_timer_ms(couriers)
+        await timers.deliver_due(couriers, min(UNTIL_S, (at_ms - self._clock.wall_ms()) / 1000))
+        if at_ms > self._clock.wall_ms():
+            at_ms = await timers.next_timer_ms(couriers)
+        if at_ms == math.inf:
             raise AssertionError("no message waits for a running executor with `once`")
         await self.run_jobs(max(0, at_ms - self._clock.wall_ms()) / 1000)
-        await timers.quiet_until_ms(couriers)
-        await self.until(lambda: all(courier.is_idle for courier in couriers))
+        await timers.deliver_due(couriers, UNTIL_S)
 
     def _executors(self) -> list[Executor]:
         return [one for one, endpoints in simulated_executors.items() if self.url in endpoints]

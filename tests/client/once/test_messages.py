@@ -78,6 +78,18 @@ async def test_a_bad_message_fails_its_sender(bank, sends, method, text):
     assert bank.column("id") == []
 
 
+async def test_a_request_of_the_wrong_type_fails_its_sender_and_names_its_method(bank):
+    executor, pay = bank.executor(), Method[int, None]("pay", once=True)
+
+    @executor.serve(pay)
+    async def on_pay(_shard, cents, stored):
+        stored.send("bob", pay, str(cents))
+
+    await bank.enter(executor)
+    with pytest.raises(CallFailed, match="a message for 'pay' has an invalid request: Expected"):
+        await bank.router.ask("ann", pay, 5)
+
+
 async def test_a_name_replaces_or_cancels_a_timer_after_a_crash(bank):
     await bank.add("a")
     await bank.ask(
@@ -91,6 +103,17 @@ async def test_a_name_replaces_or_cancels_a_timer_after_a_crash(bank):
     assert (bank.saved("bob"), round(bank.cluster.time() - began_s)) == (["3"], 90)
     with pytest.raises(AssertionError, match="no message waits"):
         await bank.cluster.advance_to_timer()
+
+
+async def test_a_skip_to_a_timer_runs_the_messages_before_and_after_it(bank):
+    await bank.cluster.create_namespace("other")
+    await bank.add("a")
+    await bank.add("b", namespace="other")
+    last = Send("cid", Work(sends=[send("ann", "last", namespace="test")]), namespace="other")
+    timer = Send("bob", Work(sends=[Send("ann", Work(sends=[last]), namespace="test")]), after=600)
+    await bank.ask("ann", "", Send("bob", Work(sends=[timer]), namespace="other"))
+    await bank.cluster.advance_to_timer()
+    assert (bank.saved("ann"), bank.column("id")) == (["last"], [])
 
 
 async def test_a_key_can_cancel_its_own_timer_until_that_begins(bank):

@@ -121,7 +121,7 @@ class Courier(Participant):
 
     # Polls
 
-    async def _repeat(self, poll: Callable[[], Awaitable[None]], interval_s: float) -> None:
+    async def _repeat(self, poll: Callable[[], Awaitable[object]], interval_s: float) -> None:
         while True:
             try:
                 await poll()
@@ -129,25 +129,26 @@ class Courier(Participant):
                 self._warn("messages_not_read", error)
             await asyncio.sleep(interval_s)
 
-    async def poll(self) -> None:
-        """For a test that has skipped time: look for due messages now."""
-        await self._scan()
-        await self._claim()
+    async def poll(self) -> bool:
+        """For a test that has skipped time: look for due messages now. Return whether any are."""
+        return any([await self._scan(), await self._claim()])
 
     @property
     def is_idle(self) -> bool:
         """Whether no message is on its way here."""
         return self._queue.is_idle and self._notices.is_idle and not self._arrivals
 
-    async def _scan(self) -> None:
-        has_more = True
+    async def _scan(self) -> bool:
+        has_more, has_found = True, False
         while has_more:
             keys, self._cursor, has_more = await self.mailbox.scan(self._cursor)
             for key in keys:
                 if self._lookups.owned(key) is not None:
                     self._queue.add(key, is_fresh=True)
+                    has_found = True
+        return has_found
 
-    async def _claim(self) -> None:
+    async def _claim(self) -> bool:
         """The owners answer after a round, so the claims go no faster than the deliveries.
 
         That wait is short, because some keys may have no owner. If starts are slow, each key would
@@ -160,7 +161,7 @@ class Courier(Participant):
             keys = await self.mailbox.claim()
             notices = self._notices.send([key for key in keys if not self._add_if_running(key)])
             if len(keys) < CLAIMS_MAX:
-                return
+                return bool(keys) or earlier is not None
             if notices is None:
                 await asyncio.sleep(_BUSY_CLAIM_S)
             elif earlier is not None:

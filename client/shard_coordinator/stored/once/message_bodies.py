@@ -30,7 +30,12 @@ def body_of(method: Method[Any, Any], request: object) -> bytes:
     codec, _ = codecs_of(method)
     if len(data := codec.encode(request)) > _REQUEST_BYTES_MAX:
         raise ValueError(f"a message has at most {_REQUEST_BYTES_MAX} bytes, got {len(data)}")
-    codec.decode(data)  # now, because it would hold back the later messages to its key
+    try:
+        codec.decode(data)  # now, because it would hold back the later messages to its key
+    except ValueError as error:
+        raise ValueError(
+            f"a message for {method.name!r} has an invalid request: {error}"
+        ) from error
     flags, form = to_json_form(data)
     return msgspec.json.encode(_Body(VERSION, form, flags, link_to_current_span()))
 
