@@ -199,6 +199,22 @@ def release(holder: object) -> None:
         _handlers.restore_if_unused()
 
 
+def has_handler_that_may_exit() -> bool:
+    """Whether a signal that asks for an exit has a handler which may call `sys.exit()`.
+
+    Those of Python, an event loop, uvicorn and the kit never do.
+    """
+    names = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
+    numbers = [getattr(signal, name) for name in names if hasattr(signal, name)]
+    return any(
+        callable(handler)
+        and handler is not signal.default_int_handler
+        and not _belongs_to_event_loop(handler)
+        and not (getattr(handler, "__module__", None) or "").startswith("uvicorn.")
+        for handler in (*map(_own_handler, numbers), *_handlers.of_libraries.values())
+    )
+
+
 def _own_handler(number: int) -> object:
     """Return the program's handler, which is hidden while the kit's is installed."""
     current = signal.getsignal(number)

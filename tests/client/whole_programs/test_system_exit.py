@@ -5,10 +5,12 @@ The tests of tasks, jobs and health checks show that those contain it.
 
 import asyncio
 import contextlib
+import signal
 import sys
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
+import uvicorn
 
 from shard_coordinator import Executor, Method, ShardCoordinatorError, Stored
 from shard_coordinator.testing import LocalCluster
@@ -20,6 +22,18 @@ HANDLERS = ["receive", "there", "method"]
 ADD = Method[int, None]("add")
 
 
+def exit_once(number, _frame):
+    signal.signal(number, signal.SIG_DFL)
+    sys.exit(3)
+
+
+@pytest.fixture(autouse=True)
+def handler_for_sigterm():
+    previous = signal.signal(signal.SIGTERM, exit_once)
+    yield
+    signal.signal(signal.SIGTERM, previous)
+
+
 class Worker:
     """Its shard "other" has a slow save. The code in `places` exits for the shards "busy-N"."""
 
@@ -28,7 +42,10 @@ class Worker:
 
     def arrive(self, place, key="busy"):
         if self.is_armed and place in self.places and key.startswith("busy"):
-            sys.exit(3)
+            self.exit()
+
+    def exit(self):
+        sys.exit(3)
 
     async def on_start(self, shard):
         self.arrive("on_start", shard.key)
@@ -126,4 +143,22 @@ def test_outside_the_main_thread_it_only_fails_that_code(place):
     worker = Worker(place)
     with ThreadPoolExecutor() as pool:
         pool.submit(worker.run).result()
+    assert {"served on", "saved other"} <= set(worker.events)
+
+
+def test_a_signal_handler_that_removes_itself_ends_the_worker():
+    worker = Worker("method")
+    worker.exit = lambda: exit_once(signal.SIGTERM, None)
+    with pytest.raises(SystemExit, match="3"):
+        worker.run()
+
+
+@pytest.mark.parametrize(
+    ("place", "has_uvicorn"), [("on_start", False), ("method", False), ("method", True)]
+)
+def test_without_a_signal_handler_that_may_exit_it_only_fails_that_code(place, has_uvicorn):
+    server = uvicorn.Server(uvicorn.Config(None, log_config=None))
+    signal.signal(signal.SIGTERM, server.handle_exit if has_uvicorn else signal.SIG_DFL)
+    worker = Worker(place)
+    worker.run()
     assert {"served on", "saved other"} <= set(worker.events)
