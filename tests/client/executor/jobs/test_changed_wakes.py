@@ -4,6 +4,7 @@ The cluster's clock begins on 15 January, at 08:00.
 """
 
 import asyncio
+import contextlib
 
 import pytest
 
@@ -93,8 +94,10 @@ async def test_a_use_under_a_clock_that_is_days_ahead_is_billed_once_and_in_time
     assert len(runs) == 1
 
 
-@pytest.mark.parametrize("has_other_caller", [False, True])
-async def test_a_runs_own_call_is_no_use(has_other_caller):
+@pytest.mark.parametrize(
+    ("has_other_caller", "is_in_block"), [(False, False), (True, False), (False, True)]
+)
+async def test_a_runs_own_call_is_no_use(has_other_caller, is_in_block):
     invoices, is_running = [], asyncio.Event()
     async with LocalCluster() as cluster, cluster.router() as router:
         worker = release(cluster, "a", {}, [])
@@ -106,7 +109,8 @@ async def test_a_runs_own_call_is_no_use(has_other_caller):
 
         @worker.job(cron="@hourly", wakes=True)
         async def bill(shard):
-            await router.ask(shard.key, CLOSE, None)
+            with shard.in_use() if is_in_block else contextlib.nullcontext():
+                await router.ask(shard.key, CLOSE, None)
             is_running.set()
             await asyncio.sleep(1)
 
@@ -118,3 +122,29 @@ async def test_a_runs_own_call_is_no_use(has_other_caller):
                 await router.ask("k", USE, None)
             await skipping
     assert len(invoices) == 1 + has_other_caller
+
+
+@pytest.mark.parametrize("how", ["call", "block"])
+async def test_a_use_by_a_key_that_the_run_has_called_is_billed(how):
+    runs = []
+    async with LocalCluster() as cluster, cluster.router() as router:
+        worker = release(cluster, "a", {}, [])
+
+        @worker.serve(CLOSE)
+        async def charge_fee(_shard, _request):
+            if how == "call":
+                await router.ask("k", USE, None)
+            else:
+                with worker.owned("k").in_use():
+                    pass
+
+        @worker.job(cron="@hourly", wakes=True)
+        async def bill(shard):
+            runs.append(shard.key)
+            if runs == ["k"]:
+                await router.ask("bank", CLOSE, None)
+
+        async with worker:
+            await router.ask("k", USE, None)
+            await cluster.run_jobs(5 * 3600)
+    assert runs.count("k") == 2
