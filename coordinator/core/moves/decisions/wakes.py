@@ -29,9 +29,10 @@ def plan_wakes(namespace: NamespaceState, soft: SoftState, now: float, at_ms: in
     names = [name for name, record in namespace.executors.items() if namespace.accepts(record)]
     waiting = namespace.unassigned_count - len(namespace.strikes.failed)
     waiting += sum(soft.unstarted.count(namespace, one) for one in names if one in soft.unstarted)
-    room = places_for_wakes(namespace, soft, names, now) if names else 0
+    due = namespace.wakes.due(at_ms, KEYS_MAX)
+    room = places_for_wakes(namespace, soft, names, now, len(due)) if names else 0
     count = min(max(STARTS_PER_EXECUTOR * len(names) - waiting, KEYS_MIN), KEYS_MAX, room)
-    due = namespace.wakes.due(at_ms, count)
+    due = due[: max(0, count)]
     if not (keys := (*due, *outdated.take(namespace, min(count - len(due), OUTDATED_MAX)))):
         return []
     record_woken(soft, keys, now)

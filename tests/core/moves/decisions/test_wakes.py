@@ -71,3 +71,10 @@ def test_wakes_keep_a_share_if_callers_hold_most_places(limit):
 def test_a_limit_on_memory_alone_holds_no_wake_back():
     state, _, soft = sleeping(50, max_memory_per_executor=10**9)
     assert woken(state, soft, 0.0) == 50
+
+
+@pytest.mark.parametrize("limit", ["max_shards", "max_shards_per_executor"])
+@pytest.mark.parametrize(("due", "count"), [(9, 9), (10, 5)])
+def test_due_keys_that_all_fit_in_a_small_fleet_wake_together(limit, due, count):
+    state, _, soft = sleeping(due, executors=1, **{limit: 10})
+    assert woken(state, soft, 0.0) == count
