@@ -127,6 +127,14 @@ def test_a_wake_follows_no_clean_stop_in_any_doubt(doubt):
     assert not namespace_of(state).clean_stops.precedes("k", epoch_of(state, "k"))
 
 
+def test_a_doubt_leaves_no_mark_while_no_key_is_asleep():
+    namespace = namespace_of(state := running())
+    release(state, is_clean=True)
+    assert namespace.clean_stops.epochs
+    apply_ok(state, commands.ForgetCleanStops(namespace=NS))
+    assert (namespace.clean_stops.epochs, namespace.wakes.doubted_revision) == ({}, 0)
+
+
 def end_unanswered(state, at_ms, *, confirms=True, **end):
     apply_ok(state, report(state, needs_confirmation=confirms, at_ms=at_ms))
     release(state, fields={"at_ms": at_ms}, **({"keeps_wake": True, **end} if confirms else {}))
