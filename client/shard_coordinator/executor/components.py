@@ -209,6 +209,7 @@ def build_components(
         clock=clock,
     )
     wakes.shards_can_end = lambda: retirements.ends_idle_shards
+    wakes.awaits_code = lambda: not (code.is_empty or runner.lookups.started())
     offers = IdleOffers(
         profile, connection, runner, heartbeats=heartbeats, retirements=retirements, clock=clock
     )

@@ -125,6 +125,8 @@ class Participants:
         """Set once a shard has opened a store. It takes the shard, `is_write` and `has_state`."""
         self.saving_after_job: Callable[..., AbstractAsyncContextManager[Any]] | None = None
         """Likewise. It takes the shard and `has_state`, and waits for the generators' values."""
+        self.has_store_that_ends_shards = False
+        """Set once a shard has opened a store with `ends_when_idle`."""
         self.check_stores: Callable[[Any, Sequence[OpenedStore]], Awaitable[None]] | None = None
         """Takes a shard and the stores of its `state` generator. It may fail the start."""
         self._by_class: Final[dict[type, Participant]] = {}

@@ -184,6 +184,7 @@ class Stored[T]:
         if (participants := participants_of(shard)) is not None:
             participants.new_store_request = CallAnswer
             participants.saving_after_job = saving_held_values
+            participants.has_store_that_ends_shards |= ends_when_idle
         if (stores := opened_stores.get()) is not None:
             lacks_shard = functools.partial(self._lacks_shard, shard)
             stores.append(OpenedStore(self._file, self._file_marks, lacks_shard))

@@ -1,6 +1,7 @@
 """`LocalCluster`: an in-process coordinator for tests, with virtual time and fault injection."""
 
 import asyncio
+import contextlib
 import importlib.util
 import itertools
 import math
@@ -212,8 +213,11 @@ class LocalCluster:
                 " and have a time from `wake_in` or owe a run of a job with `wakes=True`"
             ) from None
         at_ms = wakes.next_ms or 0
+        first = wakes.due(at_ms, 1)
         await self.run_jobs(max(0, at_ms - self._clock.wall_ms()) / 1000)
-        await self.until(lambda: not wakes.due(at_ms, 1))
+        await self.until(lambda: wakes.due(at_ms, 1) != first)
+        with contextlib.suppress(AssertionError):  # the others may have to wait for places
+            await self.until(lambda: not wakes.due(at_ms, 1))
         await self.settle()
 
     async def advance_to_timer(self) -> None:

@@ -116,8 +116,10 @@ class RetirementReporter:
 
     @property
     def ends_idle_shards(self) -> bool:
-        """Whether a timeout ends them, or the store of a web worker does."""
-        return bool(self.ttl_s) or any(one.stores_all_state for one in self._runner.participants)
+        """Whether a timeout ends them, or a store does."""
+        participants = self._runner.participants
+        by_web_worker = any(one.stores_all_state for one in participants)
+        return bool(self.ttl_s) or by_web_worker or participants.has_store_that_ends_shards
 
     def make_room(self, keep: int) -> None:
         """End the least recently used shards beyond this number, if idle shards may end."""

@@ -27,6 +27,7 @@ _log: Final = logging.getLogger("shard_coordinator.assignments")
 SLEEP_MIN_S: Final = 1.0  # a shard that is needed sooner stays
 _CLOCK_ERROR_S: Final = 60.0  # no delay of a response explains it
 _LOG_S: Final = 60.0
+_OPEN_S: Final = 2.0  # for a task that has started to open its store
 _FIXED_HINT: Final = "the namespace is fixed, so no shard ends and none sleeps; use an open one"
 _NO_TIMEOUT_HINT: Final = "only a shard that ends as idle sleeps; set `idle_timeout_s`"
 
@@ -84,11 +85,14 @@ class Wakes:
         self.used_ms: Callable[[Shard], int] = lambda _shard: 0
         """Returns the shard's last use, if a job needs it after the wake."""
         self.shards_can_end: Callable[[], bool] = lambda: True
+        self.awaits_code: Callable[[], bool] = lambda: False
+        """Whether shards have code, which may open a store that ends them, and none has started."""
         self.wall_clock = wall_clock
         self._clock: Final = clock
         self._response: Final = response
         self._lead_s = 0.0  # of the leader's clock
         self._has_checked_effect = False
+        self._check_effect_at = math.inf
         self._error_log: Final = LogThrottle(_LOG_S)
         self._refusal_log: Final = LogThrottle(_LOG_S)
         self._distant_log: Final = LogThrottle(_LOG_S)
@@ -113,9 +117,18 @@ class Wakes:
         if abs(lead_s) >= _CLOCK_ERROR_S and self._clock_log.allows(self._clock()):
             hint = "keys wake early" if lead_s > 0 else "keys may wake late"
             _log.warning("leader_clock_differs ahead_s=%.0f hint=%s", lead_s, hint)
-        if not self._has_checked_effect and (response.is_fixed or not self.shards_can_end()):
-            hint = _FIXED_HINT if response.is_fixed else _NO_TIMEOUT_HINT
-            _log.warning("wakes_have_no_effect hint=%s", hint)
+        if not self._has_checked_effect:
+            self._check_effect(is_fixed=response.is_fixed)
+
+    def _check_effect(self, *, is_fixed: bool) -> None:
+        if is_fixed:
+            _log.warning("wakes_have_no_effect hint=%s", _FIXED_HINT)
+        elif not self.shards_can_end():
+            if not self.awaits_code():
+                self._check_effect_at = min(self._check_effect_at, self._clock() + _OPEN_S)
+            if self._clock() < self._check_effect_at:
+                return
+            _log.warning("wakes_have_no_effect hint=%s", _NO_TIMEOUT_HINT)
         self._has_checked_effect = True
 
     def clock_for_leader_ms(self) -> int:

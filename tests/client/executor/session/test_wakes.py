@@ -12,7 +12,7 @@ from itertools import pairwise
 import pytest
 
 from coordinator.api.handlers import heartbeat_response
-from shard_coordinator import Executor, Misdirected, NotFound, blocking
+from shard_coordinator import Executor, Misdirected, NotFound, Stored, blocking
 from shard_coordinator.ownership.shard import end_as_idle, finish_as_missing
 from shard_coordinator.testing import LocalCluster, private_node
 from tests.client.executor.session.outbox_service import IDLE_S, outbox_service
@@ -248,6 +248,42 @@ async def test_wakes_that_cannot_work_are_logged_once(namespace, options, hint, 
             await cluster.advance(15)
     assert caplog.text.count("wakes_have_no_effect") == bool(hint)
     assert hint in caplog.text
+
+
+@pytest.mark.parametrize("ends_when_idle", [False, True])
+async def test_wakes_have_an_effect_if_a_store_ends_the_shards(ends_when_idle, caplog):
+    async def nothing(*_):
+        return {}
+
+    carts = Stored(nothing, nothing)
+    async with LocalCluster() as cluster, cluster.router() as router:
+        worker = cluster.executor("a")
+        worker.wake_in(lambda _shard: 3600)
+
+        @worker.task
+        async def run(shard):
+            await asyncio.sleep(1)
+            async with carts.open(shard, ends_when_idle=ends_when_idle):
+                await asyncio.Event().wait()
+
+        async with worker:
+            await cluster.advance(15)
+            await router.lookup("k")
+            await cluster.advance(15)
+    assert caplog.text.count("wakes_have_no_effect") == (not ends_when_idle)
+
+
+async def test_a_test_can_skip_to_more_wakes_than_there_are_places():
+    async with LocalCluster() as cluster, cluster.router() as router:
+        worker, due_s = cluster.executor("a", max_shards=2, idle_timeout_s=70), cluster.time() + 900
+        worker.wake_in(lambda _shard: due_s - cluster.time())
+        worker.job(cron="@yearly", wakes=False, name="report")(waits)
+        async with worker:
+            for key in "kl":
+                await router.lookup(key)
+            await cluster.until(lambda: not cluster.owners(), within_s=100)
+            await cluster.advance_to_wake()
+            assert len(cluster.owners()) == 1
 
 
 async def test_a_key_sleeps_until_a_unix_time():
