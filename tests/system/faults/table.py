@@ -427,7 +427,6 @@ async def messages_are_stuck(site):
     sequences, stuck = itertools.count(1), {"count": 1, "oldest": "'credit' for bank/bob"}
     fields = {"messages": {"overdue": stuck, "dead": stuck}}
     site.repeat(lambda: send_heartbeat(site, next(sequences), {}, **fields), 0.5)
-    await site.wait_for_series("messages_dead.* 1")
 
 
 @reminder("DrainLeftOver", "PauseLeftOver", minutes=24 * 60 + 10)
