@@ -413,7 +413,8 @@ class Scope[M: Member]:
         return [one for one in members if one.role is not Role.SHARED or one.is_cancelled]
 
     def _deadlines(self, **events: float) -> Deadlines:
-        return stop_deadlines(self._limits, lease_ends_at=lease_ends_at(self._shard), **events)
+        ends_at = lease_ends_at(self._shard)
+        return stop_deadlines(self._limits, lease_ends_at=ends_at, has_late_block=False, **events)
 
     def review(self) -> None:
         """Take the steps that are due, and set the alarm for the next."""
