@@ -7,9 +7,10 @@ sides, a call has context variables of its own, so nothing that an interceptor s
 import asyncio
 import contextlib
 import contextvars
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
 from dataclasses import dataclass
+from functools import partial
 from typing import TYPE_CHECKING, Any, Final
 
 from shard_coordinator.errors import ShardCoordinatorError, StreamInterrupted
@@ -86,7 +87,7 @@ class CallerInterceptors:
         scope, call = CallerScope(), Call(self._namespace, key, declaration_of(method), request, {})
         try:
             if self._tracers.libraries:
-                scope.enter(lambda call: self._traced(call, scope), call)
+                scope.enter(partial(_ClientSpan, self._tracers, scope), call)
             for interceptor in self._interceptors:
                 scope.enter(interceptor, call)
             scope.metadata = encode_texts(call.metadata)
@@ -95,24 +96,34 @@ class CallerInterceptors:
             raise
         return scope
 
-    @contextlib.contextmanager
-    def _traced(self, call: Call, scope: CallerScope) -> Iterator[None]:
-        span = Span(f"{call.namespace}/{call.method.name}", call.key, {})
-        with self._tracers.client(span):
-            try:
-                scope.trace = encode_texts(span.headers)
-            except (TypeError, ValueError) as error:
-                report_fault(error)
-            try:
-                yield
-                span.status = "OK"
-            except StreamInterrupted:  # as by each move
-                span.status = "INTERRUPTED"
-                raise
-            except Exception as error:
-                reason = error.reason if isinstance(error, ShardCoordinatorError) else ""
-                span.status, span.failure = reason.upper() or "ERROR", type(error).__qualname__
-                raise
+
+class _ClientSpan:
+    """It is no generator, because `contextlib` assigns to an error, which may be frozen."""
+
+    __slots__ = ("_scope", "_span", "_traced")
+
+    def __init__(self, tracers: Tracers, scope: CallerScope, call: Call) -> None:
+        self._scope: Final = scope
+        self._span: Final = Span(f"{call.namespace}/{call.method.name}", call.key, {})
+        self._traced: Final = tracers.client(self._span)
+
+    def __enter__(self) -> None:
+        self._traced.__enter__()
+        try:
+            self._scope.trace = encode_texts(self._span.headers)
+        except (TypeError, ValueError) as error:
+            report_fault(error)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
+        span = self._span
+        if error is None:
+            span.status = "OK"
+        elif isinstance(error, StreamInterrupted):  # as by each move
+            span.status = "INTERRUPTED"
+        elif isinstance(error, Exception):
+            reason = error.reason if isinstance(error, ShardCoordinatorError) else ""
+            span.status, span.failure = reason.upper() or "ERROR", type(error).__qualname__
+        self._traced.__exit__()
 
 
 class CallerScope:
@@ -151,7 +162,7 @@ class CallerScope:
     def end_with[T](self, result: Callable[[], T]) -> T:
         """End the interceptors with the outcome of this function, and pass that on."""
         try:
-            value = result()
+            value = self._context.run(result)  # a response's type may read its caller's variables
         except BaseException as error:
             self.end(error)
             raise

@@ -2,19 +2,40 @@
 
 import asyncio
 import contextlib
+import contextvars
+import json
 import logging
+from dataclasses import dataclass, field
 
 import pytest
 import sentry_sdk
 from opentelemetry import baggage, context, propagate
 from opentelemetry.sdk.trace import SpanProcessor
 
-from shard_coordinator import CallFailed, Method, Stored, TimedOut
+from shard_coordinator import CallFailed, Method, OutcomeUnknown, Stored, TimedOut
 from tests.client.calls.fleet import ClosedError, Work, work
 from tests.client.calls.tracers import Spans, sentry
 
 plan = Method[None, str]("plan")
 SAVED = ">test/work(<test/work(save))"
+SECRET = "hunter" + "2"  # a traceback's lines of source must not have it
+locale = contextvars.ContextVar("locale", default="")
+
+
+@dataclass
+class Price:
+    def __post_init__(self):
+        self.locale = locale.get()
+
+
+@dataclass(frozen=True)
+class OverdrawnError(Exception):
+    cents: int
+
+
+@dataclass
+class Login:
+    pin: str = field(repr=False)
 
 
 @pytest.fixture
@@ -152,3 +173,77 @@ async def test_a_frequent_crash_hides_no_other_in_the_log(fleet, caplog):
     lines = [line for line in caplog.records if line.message.startswith("call_failed")]
     found = [(line.levelno, line.exc_info[0]) for line in lines]
     assert found == [(logging.ERROR, KeyError), (logging.ERROR, TimedOut)]
+
+
+async def serve(fleet, method, handler, **options):
+    executor = fleet.executor("a", **options)
+    executor.serve(method)(handler)
+    await fleet.enter(executor)
+
+
+@pytest.mark.usefixtures("spans")
+async def test_a_traced_response_is_made_with_its_callers_variables(fleet):
+    price = Method[None, Price]("price")
+    await serve(fleet, price, lambda _shard, _request: Price())
+    locale.set("de")
+    assert (await fleet.router.ask("k", price, None)).locale == "de"
+
+
+@pytest.mark.usefixtures("spans")
+async def test_a_frozen_error_reaches_a_traced_caller(fleet):
+    async def on_pay(_shard, cents):
+        raise OverdrawnError(cents)
+
+    pay = Method[int, None]("pay", raises=(OverdrawnError,))
+    await serve(fleet, pay, on_pay)
+    assert await fleet.start("k", 3, pay) == OverdrawnError(3)
+
+
+async def test_a_span_gets_no_credential_of_an_error(fleet, spans):
+    async def on_plan(_shard, _request):
+        raise ConnectionError(f"cannot reach postgresql://app:{SECRET}@db")
+
+    await serve(fleet, plan, on_plan)
+    await fleet.start("k", None, plan)
+    (crash,) = (event.attributes for span in spans.finished() for event in span.events)
+    assert crash["exception.message"] == "cannot reach postgresql://***@db"
+    assert "in on_plan" in crash["exception.stacktrace"]
+    assert SECRET not in crash["exception.stacktrace"]
+
+
+async def test_sentry_gets_nothing_that_the_program_hides(fleet):
+    async def state(_shard):
+        yield {}
+
+    def on_login(_shard, request, state):
+        state["pin"] = request.pin
+        raise KeyError
+
+    login = Method[Login, None]("login")
+    without_state = {"stack_frame_variables": {"mode": "denylist", "terms": ["state"]}}
+    with sentry(data_collection=without_state) as (events, _):
+        await serve(fleet, login, on_login, state=state)
+        await fleet.start("k", Login(SECRET), login)
+    assert len(events) == 1
+    assert SECRET not in json.dumps(events)
+
+
+async def test_sentry_samples_each_call_from_outside_a_span_by_itself(fleet):
+    with sentry(traces_sample_rate=0.5) as (_, spans):
+        sentry_sdk.set_tag("service", "bank")  # so that the calls have one scope
+        await fleet.add("a")
+        for _ in range(60):
+            await fleet.router.ask("k", work, Work())
+        sentry_sdk.flush()
+    assert 0 < len(spans) < 60
+
+
+@pytest.mark.parametrize(("other", "count"), [(OutcomeUnknown, 0), (KeyError, 1)])
+async def test_a_group_of_unconfirmed_saves_is_no_crash(fleet, other, count):
+    async def on_plan(_shard, _request):
+        raise ExceptionGroup("of a task group", [OutcomeUnknown("not saved"), other("other")])
+
+    with sentry() as (events, _):
+        await serve(fleet, plan, on_plan)
+        await fleet.start("k", None, plan)
+    assert len(events) == count

@@ -41,7 +41,7 @@ class Failures:
         if call.phase is Phase.BEGUN:
             outcome = Outcome.UNKNOWN if is_undecided(error) else Outcome.FAILED
             # Stores and stops report their own failures.
-            is_crash = not (call.has_failed_save or isinstance(error, _OF_A_STOP_OR_SAVE))
+            is_crash = not (call.has_failed_save or _has_only(error, _OF_A_STOP_OR_SAVE))
             call.fail(outcome, text_of(error))
         elif isinstance(error, _OF_A_STOP):
             call.fail(Outcome.REJECTED, str(error))
@@ -71,9 +71,13 @@ def answer_without_result(call: Incoming) -> None:
 
 def is_of_a_stop(error: BaseException | None) -> bool:
     """Whether the error says that the shard, or one of its values, is no longer served here."""
+    return _has_only(error, _OF_A_STOP)
+
+
+def _has_only(error: BaseException | None, kinds: tuple[type[Exception], ...]) -> bool:
     if isinstance(error, BaseExceptionGroup):
-        return all(map(is_of_a_stop, error.exceptions))
-    return isinstance(error, _OF_A_STOP)
+        return all(_has_only(one, kinds) for one in error.exceptions)
+    return isinstance(error, kinds)
 
 
 def is_undecided(error: BaseException) -> bool:

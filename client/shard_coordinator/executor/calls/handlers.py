@@ -21,6 +21,15 @@ from shard_coordinator.ownership.shard import Shard
 from shard_coordinator.values.errors import describe_error
 
 
+class _Bound(partial[Any]):
+    """A handler with arguments. An error tracker could not remove secrets from their `repr`."""
+
+    __slots__ = ()
+
+    def __repr__(self) -> str:
+        return "<a handler with its arguments>"
+
+
 class Handlers:
     """Calls the handlers of one executor, on its event loop or in threads."""
 
@@ -45,7 +54,7 @@ class Handlers:
             if call.turn is None:
                 value = await handler(shard, call.request)
             else:
-                handle = partial(handler, shard, call.request)
+                handle = _Bound(handler, shard, call.request)
                 value = await self._call_in_thread(shard, handle, call.turn)
         except BaseException as error:
             if (result := result_of_error(call, served, error)) is None:
@@ -58,7 +67,7 @@ class Handlers:
             inputs = {name: stored if name == "stored" else stored.value for name in served.inputs}
         else:
             inputs = {} if self._states is None else {"state": self._states.value(shard)}
-        return partial(served.handler, **inputs)
+        return _Bound(served.handler, **inputs)
 
     async def _call_in_thread(self, shard: Shard, handle: Callable[[], Any], turn: Turn) -> Any:
         if self._recorder is not None:

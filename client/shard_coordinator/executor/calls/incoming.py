@@ -90,6 +90,10 @@ class Incoming(Struct, eq=False):
     is_over: bool = False
     """Whether it was answered or dropped. Its handler must not begin then."""
 
+    def __repr__(self) -> str:
+        """Error trackers upload this, and the frame has even the fields that a request hides."""
+        return f"<Incoming {self.frame.method!r} for {self.frame.key!r}>"
+
     def answer(self, outcome: Outcome, value: bytes) -> None:
         """Answer the call, unless it is over."""
         if self.trace is not None:

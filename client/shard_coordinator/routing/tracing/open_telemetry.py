@@ -1,6 +1,7 @@
 """Spans in OpenTelemetry. This module is loaded only once the program has set that up."""
 
 import contextlib
+import traceback
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from typing import Final
@@ -8,6 +9,8 @@ from typing import Final
 from opentelemetry import context, propagate, trace
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from shard_coordinator._support.user_code.error_text import error_text
+from shard_coordinator._support.user_code.redaction import redacted
 from shard_coordinator.routing.tracing.spans import LINK, SYSTEM, Span
 
 # A link is stored, so it must not depend on the propagators that the program has a year later.
@@ -64,7 +67,16 @@ class OpenTelemetry:
                 if span.failure:
                     started.set_status(trace.StatusCode.ERROR)
                 if span.crash is not None:
-                    started.record_exception(span.crash)
+                    started.record_exception(span.crash, _masked_texts(span.crash))
         finally:
             context.detach(token)
             started.end()
+
+
+def _masked_texts(error: Exception) -> dict[str, str]:
+    """An error may quote credentials, so a span gets no more of its text than the caller does."""
+    frames = "".join(traceback.format_tb(error.__traceback__))
+    return {
+        "exception.message": redacted(str(error)),
+        "exception.stacktrace": frames + redacted(error_text(error)),
+    }

@@ -29,9 +29,14 @@ class Sentry:
 
     @contextlib.contextmanager
     def client(self, span: Span) -> Iterator[None]:
-        """Trace a call at its caller."""
+        """Trace a call at its caller.
+
+        Outside a span, a process has one trace for its whole life, and Sentry samples by trace. It
+        would record all of those calls or none, so each begins a trace of its own at its owner.
+        """
         if not self._is_in_span():
-            span.headers[_TRACE] = sentry_sdk.get_traceparent() or ""
+            if not self._has_spans:
+                span.headers[_TRACE] = sentry_sdk.get_traceparent() or ""
             yield
             return
         with sentry_sdk.new_scope() as scope, self._trace(span, "rpc.client"):
