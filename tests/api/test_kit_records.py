@@ -148,8 +148,9 @@ def records_declared_in(*modules) -> set[type]:
     return {
         cls
         for module in modules
-        for _, cls in inspect.getmembers(module, inspect.isclass)
+        for name, cls in inspect.getmembers(module, inspect.isclass)
         if issubclass(cls, msgspec.Struct) and cls.__module__ == module.__name__
+        if not name.startswith("_")  # a base class, whose fields its subclasses have
     }
 
 

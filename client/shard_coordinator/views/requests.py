@@ -3,7 +3,13 @@
 from msgspec import Struct
 
 
-class RequestsView(Struct, frozen=True):
+class _RunningRequests(Struct, frozen=True, kw_only=True):
+    """A field that is given by keyword, so that the subclasses' fields keep their positions."""
+
+    running: int = 0  #: Requests that have had no response for a second, and still run.
+
+
+class RequestsView(_RunningRequests, frozen=True):
     """The requests of about the last minute."""
 
     window_s: float = 0.0  #: The period that these figures cover.
@@ -16,7 +22,6 @@ class RequestsView(Struct, frozen=True):
     max_s: float | None = None  #: The highest latency or age.
     median_shard_s: float | None = None
     """The mean latency of the executor's median shard. One slow shard does not raise it."""
-    running: int = 0  #: Requests that have had no response for a second, and still run.
 
 
 class ShardRequestsView(RequestsView, frozen=True):

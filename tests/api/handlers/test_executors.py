@@ -44,8 +44,9 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
     assert response.status == 200
     cluster = response.headers["X-Cluster-Id"]
     assert response.body["cursor"].startswith(f"{cluster}:")
-    # Compare everything else, apart from the leader's Raft term.
-    lease = {name: value for name, value in response.body.items() if name not in {"cursor", "term"}}
+    # Compare everything else, apart from the leader's Raft term and clock.
+    varying = {"cursor", "term", "now_ms"}
+    lease = {name: value for name, value in response.body.items() if name not in varying}
     assert lease == {
         "lease_ttl_s": 7.0,
         "heartbeat_interval_s": 1.0,
@@ -60,6 +61,7 @@ async def test_first_heartbeat_joins_and_returns_the_lease(api: ApiClient):
         "accepts_ends": True,
         "accepts_requests": True,
         "accepts_diagnostics": True,
+        "keeps_wakes": True,
         "report_interval_s": 0.0,
         "release_timeout_s": 30.0,
     }

@@ -79,7 +79,9 @@ async def test_both_paths_handle_a_heartbeat_alike_and_count_it_once(
     assert heartbeat_counts["ok"] == heartbeats_before + 1
     ordinary = await send_heartbeat(sequence=3, path=via_ordinary_path(path))
     assert fast_path_counts == {"accepted": 1, "declined": 1}
-    assert comparable_parts(fast) == comparable_parts(ordinary)
+    assert abs(ordinary.body["now_ms"] - fast.body["now_ms"]) < 600_000  # the leader's clock
+    assert fast.body | {"now_ms": 0} == ordinary.body | {"now_ms": 0}
+    assert comparable_parts(fast)[::2] == comparable_parts(ordinary)[::2]  # status and headers
     assert fast.headers["X-Request-Id"] == ordinary.headers["X-Request-Id"] == "mine"
     _, soft_state = node.app[APP_CONTEXT].leader.view(namespace_name(ns_path))
     # The reported load has reached the leader's soft state.

@@ -66,11 +66,7 @@ class Site:
         return sorted(seen)
 
     async def holds(self):
-        return [
-            one
-            for one in await self.operator.holds()
-            if one.kind == "unreachable"
-        ]
+        return [one for one in await self.operator.holds() if one.kind == "unreachable"]
 
     async def connect(self, source, address):
         target = self._names[address]

@@ -118,7 +118,7 @@ def test_a_failure_without_timeouts_withdraws_them():
 def test_a_key_that_has_run_before_stays(evidence):
     world = world_with_key()
     if evidence == "wake":
-        world.namespace.wakes.commit({KEY: Wake(1)}, (), world.namespace.shards)
+        world.namespace.wakes.load([(KEY, Wake(1))], world.namespace.shards)
     else:
         world.namespace.clean_stops.epochs[KEY] = 0
     assert run(world, 25, new_s=20)
