@@ -44,18 +44,21 @@ async def serve(data: bytes) -> tuple[Connection, list[object]]:
 
     joined = asyncio.Event()
     joined.set()
-    response = SimpleNamespace(ticket_digests=[digest_of(TICKET)])
+    response = SimpleNamespace(ticket_digests=[digest_of(TICKET)], check_ports=None)
     runner, shards = executor._components.runner, {"owned": LoneShard("owned")}
     runner = SimpleNamespace(
-        lookups=SimpleNamespace(admitting=lambda key, _rank: shards.get(key)),
+        lookups=SimpleNamespace(owned=shards.get, admitting=lambda key, _rank: shards.get(key)),
+        requests=runner.requests,
         pacer=runner.pacer,
         participants=runner.participants,
     )
     receiver = SimpleNamespace(arrival=lambda *_: asyncio.sleep(0))
-    port = CallPort(
-        SimpleNamespace(heartbeats=SimpleNamespace(joined=joined, response=response)),
-        Stages(executor._served, runner, receiver, None, None),
+    heartbeats = SimpleNamespace(
+        joined=joined, response=response, send_now=lambda: None, body=SimpleNamespace()
     )
+    served = executor._served
+    stages = Stages(served, runner, receiver, None, None, namespace="test", interceptors=())
+    port = CallPort(SimpleNamespace(heartbeats=heartbeats), stages, stages.begin)
     connection = Connection(Wire(port._connected))
     tasks = [*port._connections]
     await connection.receive(split_into_reads(data))
@@ -97,6 +100,9 @@ class Call:
     def __init__(self) -> None:
         self.frame, self.ends = ask(0), []
         self.answer = self.retry = self.lose = self.ends.append
+
+    def go_on(self, _answer: Answer) -> None:
+        """Like any call that has opened no stream, ignore an item."""
 
 
 def fuzz_caller(data: bytes) -> None:

@@ -7,6 +7,7 @@ the key again and set its wake. So such an end asks `wake_in`, as an idle end do
 The kit also finishes shards for its own reasons, which say nothing about the key's work.
 """
 
+from dataclasses import dataclass
 from enum import Enum, auto
 
 
@@ -23,3 +24,14 @@ class Finish(Enum):
     """The kit has no more use for the shard, in a program without wakes."""
     MISSING = auto()
     """The key's state was not found. A replica that lags may only seem to lack it."""
+
+
+@dataclass(slots=True)
+class FinishRecord:
+    """Whether one run of a shard has finished, and why."""
+
+    at: float | None = None
+    """When `Shard.finish` takes effect. The shard is closed from then on."""
+    reason: Finish = Finish.DONE
+    was_unlisted: bool = False
+    """Whether a list of keys finished the shard. If that is refused, its task must go on."""

@@ -435,10 +435,10 @@ class Shard:
 
     def _finish(self, reason: Finish) -> None:
         state = self._state
-        now, finished_at = self._clock(), self.activity.finished_at
+        now, finished_at = self._clock(), self.activity.finish.at
         if state.is_granted and (finished_at is None or now < finished_at):
             state.must_report_finish = not self._may_have_work_left()
-            self.activity.finish, self.activity.finished_at = reason, now
+            self.activity.finish.reason, self.activity.finish.at = reason, now
             self.activity.note_stop_seen()
             self.activity.notify()
             if state.on_finish is not None:
@@ -452,12 +452,12 @@ class Shard:
         """
         activity, scope = self.activity, self.activity.scope
         is_known = self._state.was_told_to_stop or (scope is not None and scope.knows_of_stop)
-        return is_known or activity.is_stopping or activity.was_unlisted
+        return is_known or activity.is_stopping or activity.finish.was_unlisted
 
     @property
     def is_finished(self) -> bool:
         """Whether `finish` was called, and the coordinator has not refused it."""
-        return self.activity.finished_at is not None
+        return self.activity.finish.at is not None
 
     def add_load(self, amount: float = 1.0) -> None:
         """Count load, which is reported as a rate per second. Include requests that you reject.

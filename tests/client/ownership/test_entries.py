@@ -41,7 +41,8 @@ def callers_of(name):
 
 def test_only_a_shard_and_a_request_open_a_block():
     # A transaction has a class of the same name, and `Request` has a subclass.
-    assert callers_of("Block") == {"ownership/shard.py", "stored/transactions/transaction.py"}
+    of_transactions = {"stored/transactions/transaction.py", "stored/once/changes.py"}
+    assert callers_of("Block") == {"ownership/shard.py", *of_transactions}
 
 
 def test_only_the_known_ways_run_code_as_work():

@@ -30,8 +30,10 @@ def exit_once(number, _frame):
 @pytest.fixture(autouse=True)
 def handler_for_sigterm():
     previous = signal.signal(signal.SIGTERM, exit_once)
+    hangup = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a background job has a handler for it
     yield
     signal.signal(signal.SIGTERM, previous)
+    signal.signal(signal.SIGHUP, hangup)
 
 
 class Worker:

@@ -143,7 +143,7 @@ class KeyFollower(abc.ABC):
     def _finish(self, shard: Shard, now: float) -> None:
         _log.info("key_removed namespace=%s shard=%r", shard.namespace, shard.key)
         self._missing[shard.key].finished_at = now
-        shard.activity.was_unlisted = True
+        shard.activity.finish.was_unlisted = True
         shard.finish()
 
     def _comparison(self) -> object:

@@ -242,11 +242,11 @@ class RetirementReporter:
     def _is_done(self, shard: Shard) -> bool:
         """Whether a finished shard has started, and its requests have ended or had their time."""
         activity = shard.activity
-        is_removed = activity.was_unlisted and shard.may_act()  # its start may never return
-        if activity.finished_at is None or not (is_removed or self._lookups.is_started(shard)):
+        is_removed = activity.finish.was_unlisted and shard.may_act()  # its start may never return
+        if activity.finish.at is None or not (is_removed or self._lookups.is_started(shard)):
             return False
         grace_s = FINISH_GRACE_S if activity.awaited_requests() else 0.0
-        return self._clock() >= activity.finished_at + grace_s
+        return self._clock() >= activity.finish.at + grace_s
 
     def _resume(self, shard: Shard, *, is_pinned: bool) -> None:
         _log.warning(

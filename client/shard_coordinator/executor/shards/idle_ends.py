@@ -135,6 +135,8 @@ class IdleEnds:
     def _wake_at(self, shard: Shard, source: WakeSource) -> float | None:
         activity = shard.activity
         was_found = activity.has_only_refused is False  # by a request that was in progress
-        is_missing = shard.is_finished and activity.finish is Finish.MISSING and not was_found
+        is_missing = (
+            shard.is_finished and activity.finish.reason is Finish.MISSING and not was_found
+        )
         in_s = None if is_missing else self.wakes.ask(shard, source)
         return None if in_s is None else in_s + self._clock()

@@ -66,7 +66,7 @@ class ShardLookups:
     def waiting_for_work(self, key: str) -> Shard | None:
         """Return a closed shard for a method that is served `while_stopping`, if work holds it."""
         handle = self._with_state(key)
-        if handle is None or handle.activity.finished_at is not None:
+        if handle is None or handle.activity.finish.at is not None:
             return None
         return handle if any(map(_holds_stop, handle.activity.work())) else None
 

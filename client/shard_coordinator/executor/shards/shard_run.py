@@ -162,10 +162,10 @@ class ShardRun:
         self.stage, self.state.is_started = Stage.SERVING, True
         activity = self.handle.activity
         activity.touch()
-        if activity.finished_at is not None:
-            activity.finished_at = self._clock() + _SERVE_ONCE_S
-            if activity.finish is Finish.DONE:
-                activity.finish = Finish.DURING_START
+        if activity.finish.at is not None:
+            activity.finish.at = self._clock() + _SERVE_ONCE_S
+            if activity.finish.reason is Finish.DONE:
+                activity.finish.reason = Finish.DURING_START
 
     async def _start_run(self) -> None:
         """Load the state unless it is open, and then start the other code."""
@@ -199,10 +199,10 @@ class ShardRun:
     def refuse_finish(self, *, is_pinned: bool) -> None:
         """Serve again, because the coordinator keeps the shard."""
         self._is_kept_by_pin = is_pinned
-        if self._run is not None and not self.handle.activity.was_unlisted:
+        if self._run is not None and not self.handle.activity.finish.was_unlisted:
             self._run.note_refused_finish()
             self.is_task_finished |= self._restart is None or self._restart.done()
-        self.handle.activity.finished_at = None
+        self.handle.activity.finish.at = None
 
     def run_finished_task_again(self) -> None:
         """Note a request for a shard whose `finish` was refused. Thread-safe.
@@ -227,7 +227,7 @@ class ShardRun:
                 use.interrupt()
         if run is self._run and self._is_state_closed:
             return  # it starts again after the state
-        is_finished = shard.is_finished and not shard.activity.was_unlisted
+        is_finished = shard.is_finished and not shard.activity.finish.was_unlisted
         if error is None and is_finished and run is self._run:
             self._failures.forget(shard)
             self.is_task_finished = True

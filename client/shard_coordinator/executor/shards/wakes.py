@@ -141,9 +141,9 @@ class Wakes:
     def at_finish(self, shard: Shard) -> FinishWake:
         """Return what the end of a finished shard does with its wake; see `finishes.py`."""
         activity = shard.activity
-        if activity.was_unlisted or not self.are_kept:
+        if activity.finish.was_unlisted or not self.are_kept:
             return "cancel"
-        match activity.finish:
+        match activity.finish.reason:
             case Finish.UNUSED | Finish.MISSING:
                 return "confirm" if self.sources else "keep"
             case Finish.BESIDE_REQUEST if self.sources:

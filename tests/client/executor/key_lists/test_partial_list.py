@@ -26,7 +26,7 @@ class Fleet:
         return self.keys
 
     async def stop(self, shard):
-        if shard.activity.was_unlisted:
+        if shard.activity.finish.was_unlisted:
             self.finished.append(shard.key)
 
     async def request(self):
