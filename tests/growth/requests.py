@@ -39,6 +39,7 @@ VALUES = {
 OTHER_VALUES = {
     "executors.heartbeat": {"shards": {}},
     "executors.idle": {"count": 0},
+    "routers.unreachable": {"router": "r", "unreachable": {"worker-1": "h:1"}, "reached": []},
     "executors.evict": {"executor": "worker-2", "incarnation": "worker-2-1"},
     "executors.deregister": {"executor": "worker-3", "incarnation": "worker-3-1"},
     "backup.begin_restore": {"namespace": "restored"},

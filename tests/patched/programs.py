@@ -89,6 +89,7 @@ def links():
     from shard_coordinator.asgi.link.peers import PeerClient
     from shard_coordinator.asgi.link.server import PeerServer
     from shard_coordinator.link import peers, server, unix
+    from shard_coordinator.link.addresses import WorkerAddress
     from shard_coordinator.link.identity import Credentials
 
     patch("imported")
@@ -104,7 +105,7 @@ def links():
     async def main():
         client, listener = PeerClient(Credentials()), Server(Credentials(), None, None, None)
         address = await listener.listen("127.0.0.1", 0)
-        other = Credentials().address("127.0.0.1", peers.WorkerAddress.parse(address).port)
+        other = Credentials().address("127.0.0.1", WorkerAddress.parse(address).port)
         patch("created")
         received = []
         for target in (address, other):
