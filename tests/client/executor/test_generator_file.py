@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import time
 
 import pytest
 
@@ -228,14 +229,21 @@ async def test_a_deleted_file_is_not_created_again(fleet, monkeypatch):
     await fleet.operator.drain_shard("test", "k", reason="test")
     await fleet.cluster.advance(2)
     fleet.cluster.down()  # so that no heartbeat's response comes first
-    for file in fleet.folder.glob("k.db*"):
-        file.unlink()
+    await asyncio.to_thread(delete_when_closed, fleet.folder / "k.db")
     await fleet.cluster.advance(12)
     fleet.cluster.up()
     assert not [*fleet.folder.glob("k.db*")]
 
 
 @pytest.mark.heavy
+def delete_when_closed(file):
+    """A thread closes the store's connection, in real time. SQLite then removes its log."""
+    while file.with_suffix(".db-wal").exists():
+        time.sleep(0.01)
+    for part in file.parent.glob(f"{file.name}*"):
+        part.unlink()
+
+
 async def test_a_program_may_delete_a_tenants_file(fleet, caplog):
     for name in "ab":
         await fleet.start(name, lambda key: [fleet.store(f"{key}.db")])
@@ -244,8 +252,7 @@ async def test_a_program_may_delete_a_tenants_file(fleet, caplog):
     await fleet.operator.drain_shard("test", "k", reason="test")
     await fleet.operator.cordon_executor("test", "a")
     await fleet.cluster.advance(2)
-    for file in fleet.folder.glob("k.db*"):
-        file.unlink()
+    await asyncio.to_thread(delete_when_closed, fleet.folder / "k.db")
     await fleet.operator.undrain_shard("test", "k")
     assert await fleet.router.ask("k", add, "new") == ["new"]
     assert "store_not_shared" not in caplog.text

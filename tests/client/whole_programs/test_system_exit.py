@@ -29,11 +29,17 @@ def exit_once(number, _frame):
 
 @pytest.fixture(autouse=True)
 def handler_for_sigterm():
-    previous = signal.signal(signal.SIGTERM, exit_once)
-    hangup = signal.signal(signal.SIGHUP, signal.SIG_IGN)  # a background job has a handler for it
+    """It is the only one, whatever a background job or an earlier test's server has installed."""
+    handlers = {
+        signal.SIGTERM: exit_once,
+        signal.SIGINT: signal.default_int_handler,
+        signal.SIGHUP: signal.SIG_IGN,
+        signal.SIGQUIT: signal.SIG_DFL,
+    }
+    previous = {number: signal.signal(number, handler) for number, handler in handlers.items()}
     yield
-    signal.signal(signal.SIGTERM, previous)
-    signal.signal(signal.SIGHUP, hangup)
+    for number, handler in previous.items():
+        signal.signal(number, handler)
 
 
 class Worker:
