@@ -121,7 +121,8 @@ class Cache:
         if use.is_own and not entry.is_own:
             entry.mark_own()
         entry.uses.add(use)
-        entry.uses.delay_snapshots(use)
+        if not use.is_holder:  # it would outlast the pause
+            entry.uses.delay_snapshots(use)
         self.saver.record_use(entry)
 
     def end(self, use: KeyUse[Entry]) -> None:

@@ -328,7 +328,7 @@ class Stored[T]:
     @contextlib.asynccontextmanager
     async def _hold(self, shard: Shard) -> AsyncIterator[StoredValue[T]]:
         """Open the shard, and keep its own key loaded, as an executor's `state`."""
-        use: KeyUse[Entry] = KeyUse()
+        use: KeyUse[Entry] = KeyUse(is_holder=True)
         async with self.open(shard):
             try:
                 async with self.borrow(shard, shard.key, use=use) as self._held[shard]:

@@ -40,6 +40,7 @@ class KeyUse[E](Struct, eq=False):
     delays_snapshots: bool = False
     is_changing: bool = True  # it may be halfway through a change; see the top of this file
     is_read: bool = False  # a GET, HEAD or OPTIONS request that may show unsaved changes
+    is_holder: bool = False  # it keeps an executor's `state` loaded, until its shard stops
     is_own: bool = True  # see `other_keys.py`
     may_confirm: bool = True  # it can tell someone of its change without waiting for the save
     has_waited: bool = False  # for the save of its changes

@@ -200,3 +200,35 @@ async def test_the_stores_options_end_the_waits(fleet, form, option):
     assert writing.done() is (option == "respond_before_save")
     assert (await fleet.router.ask("x", read, None), database.rows) == ([1], {})
     await writing
+
+
+@pytest.mark.parametrize("form", ["state", "thread", "use", "held"])
+async def test_the_first_change_of_a_run_waits_only_for_its_write(fleet, form):
+    await serve(fleet, form)
+    await fleet.router.ask("x", read, None)
+    began_at = fleet.cluster.now()
+    await fleet.router.ask("x", add, 1)
+    assert fleet.cluster.now() - began_at == pytest.approx(1.0, abs=0.05)
+
+
+async def test_the_first_change_after_a_reload_waits_only_for_its_write(fleet):
+    database, reloaded = Database(), asyncio.Event()
+    executor = fleet.executor("a", state=Stored(database.load, save_many=database.save_many))
+
+    @executor.task
+    async def reload(_shard, stored):
+        database.rows["x"] = [1]
+        await stored.reload()
+        reloaded.set()
+        await asyncio.Future()
+
+    @executor.serve(add)
+    async def on_add(_shard, number, state):
+        return database.change(state, number)
+
+    await fleet.enter(executor)
+    await fleet.cluster.place({"x": "a"})
+    await reloaded.wait()
+    began_at = fleet.cluster.now()
+    assert await fleet.router.ask("x", add, 2) == [1, 2]
+    assert fleet.cluster.now() - began_at == pytest.approx(1.0, abs=0.05)
