@@ -36,6 +36,8 @@ _ONE_DAY: Final = "--draws 1 --heartbeat 10 --days=bench/data/azure_calls.csv.gz
 _ALL_DAYS: Final = "--heartbeat 10 --days DIR"
 _FLAT_DAY: Final = f"{_ALL_DAYS} --only planetlab_a"
 _TWO_DAYS: Final = f"{_FLAT_DAY} azure_calls"
+_FEW_CALLS: Final = "--rounds 1 --seconds 0.1 --keys 100"
+_TENFOLD: Final = "--keys 10000 --state-bytes 100"
 
 ARGUMENTS_BY_BENCHMARK: Final = {
     "compare": Arguments(full="", quick="--rounds 1 --shards 100"),
@@ -93,7 +95,15 @@ ARGUMENTS_BY_BENCHMARK: Final = {
     "heartbeats": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "writes": Arguments(full="", quick="--rounds 1 --seconds 1"),
     "routers": Arguments(full="", quick="--rounds 1 --routers 200"),
-    "calls": Arguments(full="", quick="--rounds 1 --seconds 0.1 --keys 100"),
+    **{
+        f"calls-{name}": Arguments(full=f"{parts} {size}", quick=f"{parts} {_FEW_CALLS}")
+        for name, parts, size in (
+            ("rivals", "--streams --messages", ""),
+            ("tenfold", "--streams --messages --no-costs", f"{_TENFOLD} --rounds 3"),
+            ("streams", "--workloads --messages", "--rounds 3"),
+            ("messages", "--workloads --streams", ""),
+        )
+    },
     "batches": Arguments(full="", quick="--rounds 1 --keys 100 1000"),
     "fanout": Arguments(full="", quick="--rounds 1 --routers 50 --executors 50"),
     "scale": Arguments(full="", quick="--rounds 1 --shards 2000 --executors 50"),
@@ -147,11 +157,13 @@ def select_runs(names: Sequence[str]) -> list[str]:
     ]
 
 
-def _for_page(result: Result) -> Result:
+def _for_page(run: str, result: Result) -> Result:
     """Return the part of a result that the page shows, which has no earlier release's figures."""
     tables = {name: table for name, table in result.tables.items() if name not in _PRINTED_TABLES}
     if both := tables.get("compare"):
         tables["compare"] = Table(both.head[:2], [line[:2] for line in both.lines])
+    if run == "calls-tenfold":
+        tables = {run: tables["calls"]}
     return replace(result, tables=tables)
 
 
@@ -180,7 +192,7 @@ def run_and_update_page(name: str, *, is_quick: bool, paths: Mapping[str, Path |
     if name in PRINTED_ONLY:
         return True
     # A quick run does not write the page, but still checks that each table has a section there.
-    page = insert_tables(PAGE_PATH.read_text(encoding="utf-8"), _for_page(result), command)
+    page = insert_tables(PAGE_PATH.read_text(encoding="utf-8"), _for_page(name, result), command)
     if not is_quick:
         PAGE_PATH.write_text(page, encoding="utf-8")
     return True

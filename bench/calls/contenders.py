@@ -3,27 +3,29 @@
 import asyncio
 import contextlib
 import itertools
+import json
 import ssl
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 import aiohttp
 import msgspec
 
 from bench.baselines.installed import REDIS
-from bench.calls.owners import CERTIFICATE, HOST, PRIVATE_KEY, Put, encode, put, put_once
+from bench.calls.owners import CERTIFICATE, HOST, PRIVATE_KEY, Put, encode, put, put_once, records
 from bench.web.stores import RunningStore, Store, require_redis, running_store
-from shard_coordinator import Misdirected, Operator, Owner, Router, blocking
+from shard_coordinator import Method, Misdirected, Operator, Owner, Router, blocking
 from tests.ports import free_port
 from tests.rig.cpu import tree_cpu_s
 from tests.rig.nodes import make_certificates
 from tests.rig.web_servers import WAIT_S, Servers, wait_for_port
 
 CONNECTIONS: Final = 64  # to Redis and to PostgreSQL
+_START_S: Final = 300.0  # for all shards of an executor
 _LARGE_BYTES: Final = 16 << 10
 _UPDATE: Final = "UPDATE counts SET count = count + 1 WHERE key = $1 RETURNING count"
 _INSERT_ID: Final = "INSERT INTO ids VALUES ($1, $2) ON CONFLICT DO NOTHING RETURNING 1"
@@ -37,25 +39,41 @@ class Contender:
     server_cpu_s: Callable[[], float]
     is_batch: bool = False
     is_blocking: bool = False
+    database_cpu_s: Callable[[], float] = float
+
+
+class Size(NamedTuple):
+    """The keys of a server, and the size of each one's stored value."""
+
+    key_count: int
+    value_bytes: int
+
+    @property
+    def keys(self) -> list[str]:
+        return [str(number) for number in range(self.key_count)]
 
 
 class Site:
-    """Starts each server at its first use, and keeps it until the stack is closed."""
+    """Starts each server at its first use. Each way to call takes the name of its server."""
 
     def __init__(
-        self, servers: Servers, stack: contextlib.AsyncExitStack, keys: Sequence[str]
+        self, servers: Servers, stack: contextlib.AsyncExitStack, size_of: Callable[[str], Size]
     ) -> None:
-        self.keys: Final = keys
+        self.size_of: Final = size_of
         self._database: RunningStore | None = None
         self._pool: Any = None
         self._servers: Final = servers
         self._stack: Final = stack
         self._ports: Final[dict[str, int]] = {}
+        self._executors: Final[dict[str, contextlib.AsyncExitStack]] = {}  # with their callers
         self._ca_file: Final = make_certificates(servers.folder / "certs", "localhost") / "ca.pem"
 
     def _cpu_clock(self, name: str) -> Callable[[], float]:
         """Linux's clock of a process is exact, where /proc counts in ticks of 10 ms."""
         return partial(time.clock_gettime, ~self._servers.processes.running[name].pid << 3 | 2)
+
+    async def _database_clock(self) -> Callable[[], float]:
+        return partial(tree_cpu_s, (await self.postgresql()).pids)
 
     async def _start(self, name: str, **variables: str) -> int:
         port = self._ports[name] = free_port()
@@ -63,23 +81,31 @@ class Site:
         await self._servers.start(name, port, "bench.calls.owners", name, str(port), **variables)
         return port
 
-    async def _router(self, name: str, **variables: str) -> Router:
+    async def _router(self, name: str) -> Router:
         """Return a router once the executor of this name owns all keys."""
-        if name not in self._ports:
-            async with Operator(self._servers.endpoints, timeout_s=WAIT_S) as operator:
-                policy = {"initial_hold_s": 0.0}
-                count = len(self.keys)
+        size, endpoints = self.size_of(name), self._servers.endpoints
+        if name not in self._executors:
+            async with Operator(endpoints, timeout_s=WAIT_S) as operator:
                 await operator.create_namespace(
-                    name, kind="fixed", shard_count=count, policy=policy
+                    name, kind="fixed", shard_count=size.key_count, policy={"initial_hold_s": 0.0}
                 )
-            await self._start(name, **variables)
-        router = await self._stack.enter_async_context(
-            Router(self._servers.endpoints, namespace=name)
-        )
-        async with asyncio.timeout(2 * WAIT_S):
-            while not all(map(router.owner, self.keys)):  # noqa: ASYNC110 - a poll
+            url = self._database.url if self._database else ""
+            await self._start(name, STORE_URL=url, VALUE_BYTES=str(size.value_bytes))
+            stack = contextlib.AsyncExitStack()
+            self._executors[name] = await self._stack.enter_async_context(stack)
+        router = await self._executors[name].enter_async_context(Router(endpoints, namespace=name))
+        async with asyncio.timeout(_START_S):
+            while not all(map(router.owner, size.keys)):  # noqa: ASYNC110 - a poll
                 await asyncio.sleep(0.1)
         return router
+
+    async def end_executors(self, but: Collection[str] = ()) -> None:
+        """Even at rest, an executor takes CPU from the others."""
+        async with Operator(self._servers.endpoints, timeout_s=WAIT_S) as operator:
+            for name in self._executors.keys() - but:
+                await self._executors.pop(name).aclose()
+                await self._servers.processes.kill(name)
+                await operator.delete_namespace(name, force=True)
 
     async def postgresql(self) -> RunningStore:
         """Its start blocks the event loop, so call this before there is a router."""
@@ -90,41 +116,44 @@ class Site:
 
     # Typed calls
 
-    async def ask(self, owner: str = "calls", **variables: str) -> Contender:
-        router = await self._router(owner, **variables)
+    async def ask(self, server: str) -> Contender:
+        router = await self._router(server)
         return Contender(
-            lambda key, value: router.ask(key, put, Put(value)), self._cpu_clock(owner)
+            lambda key, value: router.ask(key, put, Put(value)), self._cpu_clock(server)
         )
 
-    async def ask_many(self) -> Contender:
-        router = await self._router("calls")
+    async def ask_many(self, server: str) -> Contender:
+        router = await self._router(server)
 
         async def call(keys: list[str], value: bytes) -> None:
             results = await router.ask_many({key: Put(value) for key in keys}, put)
             for error in results.errors.values():
                 raise error
 
-        return Contender(call, self._cpu_clock("calls"), is_batch=True)
+        return Contender(call, self._cpu_clock(server), is_batch=True)
 
-    async def ask_and_save(self) -> Contender:
-        database = await self.postgresql()
-        owner = await self.ask("saved", STORE_URL=database.url)
-        return Contender(owner.call, lambda: owner.server_cpu_s() + tree_cpu_s(database.pids))
-
-    async def ask_once(self) -> Contender:
-        database = await self.postgresql()
-        router = await self._router("once", STORE_URL=database.url)
-        owner_cpu_s = self._cpu_clock("once")
+    async def ask_stored(self, server: str, method: Method[Put, int] = put) -> Contender:
+        database_cpu_s, router = await self._database_clock(), await self._router(server)
         return Contender(
-            lambda key, value: router.ask(key, put_once, Put(value), id=uuid.uuid4().hex),
-            lambda: owner_cpu_s() + tree_cpu_s(database.pids),
+            lambda key, value: router.ask(key, method, Put(value)),
+            self._cpu_clock(server),
+            database_cpu_s=database_cpu_s,
         )
 
-    async def blocking_ask(self, *, is_batch: bool = False) -> Contender:
-        await self._router("calls")
-        router = blocking.Router(self._servers.endpoints, namespace="calls")
+    async def ask_once(self, server: str) -> Contender:
+        database_cpu_s, router = await self._database_clock(), await self._router(server)
+        return Contender(
+            lambda key, value: router.ask(key, put_once, Put(value), id=uuid.uuid4().hex),
+            self._cpu_clock(server),
+            database_cpu_s=database_cpu_s,
+        )
+
+    async def blocking_ask(self, server: str, *, is_batch: bool = False) -> Contender:
+        await self._router(server)
+        router = blocking.Router(self._servers.endpoints, namespace=server)
         await asyncio.to_thread(router.__enter__)
-        self._stack.push_async_callback(asyncio.to_thread, router.__exit__, None, None, None)
+        leave = partial(router.__exit__, None, None, None)
+        self._executors[server].push_async_callback(asyncio.to_thread, leave)
 
         def call(key: str, value: bytes) -> int:
             return router.ask(key, put, Put(value))
@@ -134,12 +163,12 @@ class Site:
                 raise error
 
         chosen = call_many if is_batch else call
-        return Contender(chosen, self._cpu_clock("calls"), is_batch, is_blocking=True)
+        return Contender(chosen, self._cpu_clock(server), is_batch, is_blocking=True)
 
     # The program's own transport
 
-    async def _http(self) -> tuple[Router, Callable[[str, object], Awaitable[Any]]]:
-        router = await self._router("http")
+    async def _http(self, server: str) -> tuple[Router, Callable[[str, object], Awaitable[Any]]]:
+        router = await self._router(server)
         connector = aiohttp.TCPConnector(ssl=ssl.create_default_context(cafile=self._ca_file))
         session = await self._stack.enter_async_context(aiohttp.ClientSession(connector=connector))
 
@@ -152,8 +181,8 @@ class Site:
 
         return router, post
 
-    async def call(self) -> Contender:
-        router, post = await self._http()
+    async def call(self, server: str) -> Contender:
+        router, post = await self._http(server)
 
         def call(key: str, value: bytes) -> Awaitable[Any]:
             def send(owner: Owner) -> Awaitable[Any]:
@@ -161,51 +190,51 @@ class Site:
 
             return router.call(key, send)
 
-        return Contender(call, self._cpu_clock("http"))
+        return Contender(call, self._cpu_clock(server))
 
-    async def call_many(self) -> Contender:
-        router, post = await self._http()
+    async def call_many(self, server: str) -> Contender:
+        router, post = await self._http(server)
 
         async def call(keys: list[str], value: bytes) -> None:
             result = await router.call_many({key: Put(value) for key in keys}, post)
             if len(result.delivered) != len(keys):
                 raise RuntimeError(f"`call_many` has not delivered all keys: {result}")
 
-        return Contender(call, self._cpu_clock("http"), is_batch=True)
+        return Contender(call, self._cpu_clock(server), is_batch=True)
 
     # Other systems
 
-    async def grpc(self) -> Contender:
+    async def grpc(self, server: str) -> Contender:
         import grpc
 
-        await wait_for_port(port := await self._start("grpc"))
+        await wait_for_port(port := await self._start(server))
         trust = grpc.ssl_channel_credentials(self._ca_file.read_bytes())
         options = [("grpc.enable_http_proxy", 0), ("grpc.enable_retries", 0)]
         options_and_name = [*options, ("grpc.ssl_target_name_override", "localhost")]
         channel = grpc.aio.secure_channel(f"ipv4:{HOST}:{port}", trust, options_and_name)
         await self._stack.enter_async_context(channel)
         send = channel.unary_unary("/Keys/Put", encode, _decode)
-        return Contender(lambda key, value: send((key, Put(value))), self._cpu_clock("grpc"))
+        return Contender(lambda key, value: send((key, Put(value))), self._cpu_clock(server))
 
-    async def _redis_options(self) -> dict[str, Any]:
-        if "redis" not in self._ports:
+    async def _redis_options(self, server: str) -> dict[str, Any]:
+        if server not in self._ports:
             require_redis()
-            port, folder = self._ports.setdefault("redis", free_port()), self._servers.folder
+            port, folder = self._ports.setdefault(server, free_port()), self._servers.folder
             argv = [REDIS.path, "--save", "", "--dir", str(folder), "--bind", HOST, "--port", "0"]
             argv += ["--tls-port", str(port), "--tls-auth-clients", "no"]
             argv += ["--tls-cert-file", str(folder / CERTIFICATE)]
             argv += ["--tls-key-file", str(folder / PRIVATE_KEY)]
-            await self._servers.processes.start("redis", argv)
+            await self._servers.processes.start(server, argv)
             await wait_for_port(port)
-        options = {"host": "localhost", "port": self._ports["redis"], "ssl": True}
+        options = {"host": "localhost", "port": self._ports[server], "ssl": True}
         # Its timeouts would cost CPU.
         timeouts = {"socket_timeout": None, "socket_connect_timeout": None}
         return options | timeouts | {"ssl_ca_certs": str(self._ca_file)}
 
-    async def redis(self, *, is_batch: bool = False) -> Contender:
+    async def redis(self, server: str, *, is_batch: bool = False) -> Contender:
         from redis.asyncio import Redis
 
-        client = await self._stack.enter_async_context(Redis(**await self._redis_options()))
+        client = await self._stack.enter_async_context(Redis(**await self._redis_options(server)))
         connections = asyncio.Semaphore(CONNECTIONS)
 
         async def call(key: str, value: bytes) -> None:
@@ -218,15 +247,15 @@ class Site:
                 _command(pipeline, key, value)
             await pipeline.execute()
 
-        return Contender(call_many if is_batch else call, self._cpu_clock("redis"), is_batch)
+        return Contender(call_many if is_batch else call, self._cpu_clock(server), is_batch)
 
-    async def blocking_redis(self) -> Contender:
+    async def blocking_redis(self, server: str) -> Contender:
         from redis import Redis
 
-        client = self._stack.enter_context(Redis(**await self._redis_options()))
-        return Contender(partial(_command, client), self._cpu_clock("redis"), is_blocking=True)
+        client = self._stack.enter_context(Redis(**await self._redis_options(server)))
+        return Contender(partial(_command, client), self._cpu_clock(server), is_blocking=True)
 
-    async def _sql_pool(self) -> Any:
+    async def _sql_pool(self, server: str) -> Any:
         """The rivals share it, because PostgreSQL allows only 100 connections."""
         import asyncpg
 
@@ -241,18 +270,21 @@ class Site:
             pool = self._pool = await self._stack.enter_async_context(
                 asyncpg.create_pool(url, reset=skip_reset, **sizes)
             )
-            await pool.execute("CREATE TABLE counts (key TEXT PRIMARY KEY, count BIGINT)")
+            columns = "key TEXT PRIMARY KEY, count BIGINT, items TEXT"
+            await pool.execute(f"CREATE TABLE counts ({columns})")
             await pool.execute("CREATE TABLE ids (key TEXT, id TEXT, PRIMARY KEY (key, id))")
-            rows = zip(self.keys, itertools.repeat(0))
-            await pool.executemany("INSERT INTO counts VALUES ($1, $2)", rows)
+            size = self.size_of(server)
+            items = records(size.value_bytes)
+            rows = zip(size.keys, itertools.repeat(json.dumps(items) if items else None))
+            await pool.executemany("INSERT INTO counts VALUES ($1, 0, $2)", rows)
         return self._pool
 
-    async def update(self) -> Contender:
-        pool, cpu_s = await self._sql_pool(), partial(tree_cpu_s, (await self.postgresql()).pids)
+    async def update(self, server: str) -> Contender:
+        pool, cpu_s = await self._sql_pool(server), await self._database_clock()
         return Contender(lambda key, _value: pool.fetchval(_UPDATE, key), cpu_s)
 
-    async def transaction(self) -> Contender:
-        pool, cpu_s = await self._sql_pool(), partial(tree_cpu_s, (await self.postgresql()).pids)
+    async def transaction(self, server: str) -> Contender:
+        pool, cpu_s = await self._sql_pool(server), await self._database_clock()
 
         async def call(key: str, _value: bytes) -> None:
             async with pool.acquire() as connection, connection.transaction():

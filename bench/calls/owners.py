@@ -1,6 +1,7 @@
 """The servers that the benchmark calls: `owners NAME PORT`, in a folder with `certs`.
 
-Each counts the calls of a key, and returns the count. An executor's namespace has its name.
+Each counts the calls of a key, and returns the count. An executor's namespace has its name. One
+with a store reads `STORE_URL`, and makes values of about `VALUE_BYTES`.
 """
 
 import asyncio
@@ -17,10 +18,12 @@ import uvloop
 from aiohttp import web
 
 from shard_coordinator import Executor, LoadRecorder, Method, Shard, SqlStore, blocking
+from shard_coordinator.stored import StoredValue
 
 HOST: Final = "127.0.0.1"
 CERTIFICATE: Final = "certs/localhost.pem"
 PRIVATE_KEY: Final = "certs/localhost.key"
+_RECORD_BYTES: Final = 36
 
 
 class Put(msgspec.Struct, array_like=True):
@@ -29,6 +32,8 @@ class Put(msgspec.Struct, array_like=True):
 
 put: Final = Method[Put, int]("put")
 put_once: Final = Method[Put, int]("put", once=True)
+put_in_block: Final = Method[Put, int]("put_in_block")
+get: Final = Method[Put, int]("get", read_only=True)
 encode: Final = msgspec.msgpack.Encoder().encode
 _counts: Final = Counter[str]()
 
@@ -36,6 +41,16 @@ _counts: Final = Counter[str]()
 def count(key: str) -> int:
     _counts[key] += 1
     return _counts[key]
+
+
+def records(value_bytes: int) -> list[dict[str, Any]]:
+    """Return what a stored value of this size has beside its count."""
+    return [{"name": f"item {n:06}", "cents": n} for n in range(value_bytes // _RECORD_BYTES)]
+
+
+def _new_value() -> dict[str, Any]:
+    items = records(int(os.environ["VALUE_BYTES"]))
+    return {"count": 0, "items": items} if items else {"count": 0}
 
 
 async def on_put(shard: Shard, _request: Put) -> int:
@@ -58,12 +73,21 @@ async def serve_calls(name: str, _port: int, recorder: LoadRecorder | None = Non
 
 
 async def serve_saved_calls(name: str, _port: int, method: Method[Put, int] = put) -> None:
-    store = SqlStore(os.environ["STORE_URL"], table=name, default=lambda: {"count": 0})
+    store = SqlStore(os.environ["STORE_URL"], table=name, default=_new_value)
     executor = Executor(namespace=name, name="owner", state=store)
 
     @executor.serve(method)
     async def add(_shard: Shard, _request: Put, state: dict[str, int]) -> int:
         state["count"] += 1
+        return state["count"]
+
+    @executor.serve(put_in_block)
+    async def add_in_block(shard: Shard, request: Put, stored: StoredValue[Any]) -> int:
+        async with stored.transaction() as state:
+            return await add(shard, request, state)
+
+    @executor.serve(get)
+    async def read(_shard: Shard, _request: Put, state: dict[str, int]) -> int:
         return state["count"]
 
     await run(executor)
@@ -140,7 +164,7 @@ async def run_grpc(port: int, methods: dict[str, Any]) -> None:
 _SERVERS: Final[dict[str, Callable[[str, int], Awaitable[None]]]] = {
     "calls": serve_calls,
     "recorded": lambda name, port: serve_calls(name, port, LoadRecorder()),
-    "saved": serve_saved_calls,
+    **dict.fromkeys(("saved", "large", "resting", "resting_large"), serve_saved_calls),
     "once": lambda name, port: serve_saved_calls(name, port, put_once),
     "http": serve_http,
     "grpc": serve_grpc,

@@ -24,7 +24,7 @@ from shard_coordinator import Executor, LoadRecorder, Method, Router, Shard, Sql
 
 KEYS: Final = 200
 _GAP_S: Final = 0.1  # between the paced items of a stream
-_VALUE_LINES: Final = 1000  # of 100 bytes each
+_LINE_BYTES: Final = 100
 _OPENED_AT_ONCE: Final = 500
 
 
@@ -43,6 +43,7 @@ class Plan(msgspec.Struct):
     rounds: int
     items: int  # of each paced stream
     open_streams: int
+    value_bytes: int  # of each key, with a store
 
 
 class Figures(msgspec.Struct):
@@ -55,7 +56,11 @@ type Open = Callable[[int, Order], AsyncIterable[Token]]
 
 _read_order: Final = msgspec.msgpack.Decoder(Order).decode
 _read_token: Final = msgspec.msgpack.Decoder(Token).decode
-_fill: Final = Method[None, None]("fill")
+_fill: Final = Method[int, None]("fill")
+
+
+def _plan() -> Plan:
+    return msgspec.json.decode(os.environ["PLAN"], type=Plan)
 
 
 def _tokens(kind: str) -> Stream[Order, Token]:
@@ -76,9 +81,10 @@ async def serve_kit(kind: str, _port: int) -> None:
     executor.serve(_tokens(kind))(produce)
 
     @executor.serve(_fill)
-    async def fill(shard: Shard, _request: None) -> None:
+    async def fill(shard: Shard, value_bytes: int) -> None:
         if store is not None:
-            executor.state(shard)[:] = [f"{number:0100}" for number in range(_VALUE_LINES)]
+            numbers = range(value_bytes // _LINE_BYTES)
+            executor.state(shard)[:] = [str(number).zfill(_LINE_BYTES) for number in numbers]
 
     async with executor:
         await executor.run_until_signalled()
@@ -87,7 +93,7 @@ async def serve_kit(kind: str, _port: int) -> None:
 async def read_kit(kind: str, _port: int, stack: contextlib.AsyncExitStack) -> Open:
     router, tokens = await stack.enter_async_context(Router(namespace=kind)), _tokens(kind)
     keys = [str(number) for number in range(1 if kind == "stored-shared" else KEYS)]
-    results = await router.ask_many(dict.fromkeys(keys), _fill, timeout_s=120)
+    results = await router.ask_many(dict.fromkeys(keys, _plan().value_bytes), _fill, timeout_s=120)
     for error in results.errors.values():
         raise error
     return lambda number, order: router.stream(keys[number % len(keys)], tokens, order)
@@ -205,7 +211,7 @@ class Reader:
 
 
 async def read(kind: str, port: int, pids: Sequence[int]) -> None:
-    plan = msgspec.json.decode(os.environ["PLAN"], type=Plan)
+    plan = _plan()
     async with contextlib.AsyncExitStack() as stack:
         opened = await {"grpc": read_grpc, "redis": read_redis}.get(kind, read_kit)(
             kind, port, stack

@@ -19,8 +19,8 @@ from tests.rig.web_servers import WAIT_S, Servers, wait_for_port
 KINDS: Final = {
     "stream": "`stream`",
     "taking": "`stream`, not `read_only`",
-    "stored": "Beside 100 KB, 1 reader of each key",
-    "stored-shared": "Beside 100 KB, 1,000 readers of one key",
+    "stored": "Beside {:,g} KB, 1 reader of each key",
+    "stored-shared": "Beside {:,g} KB, 1,000 readers of one key",
     "redis": "Redis pub/sub",
     "grpc": "grpc.aio",
 }
@@ -33,11 +33,12 @@ async def measure_streams(servers: Servers, kinds: Iterable[str], plan: Plan) ->
     samples = Samples()
     for kind in kinds:
         figures = await _measure(servers, kind, plan)
+        row = KINDS[kind].format(plan.value_bytes / 1000)
         for paced_us, burst_us in zip(figures.paced_us, figures.burst_us, strict=True):
-            samples.add(KINDS[kind], "A paced item", paced_us, "µs")
-            samples.add(KINDS[kind], "An item of a burst", burst_us, "µs")
+            samples.add(row, "A paced item", paced_us, "µs")
+            samples.add(row, "An item of a burst", burst_us, "µs")
         column = f"{plan.open_streams:,} open streams"
-        samples.add(KINDS[kind], column, figures.open_bytes / 1e6, "MB")
+        samples.add(row, column, figures.open_bytes / 1e6, "MB")
     return samples.to_table()
 
 

@@ -21,15 +21,14 @@ async def test_a_turn_divides_the_servers_cpu_by_the_keys_that_were_called(is_ba
     contender = Contender(
         call if is_blocking else call_async, lambda: len(called) * 5e-6, is_batch, is_blocking
     )
-    turn = await command.take_turn(contender, command.Workload("", 4, 7, ()), ["a", "b"], 0.0)
+    turn = await command.take_turn(contender, command.Workload("", 4, 7, {}), ["a", "b"], 0.0)
     assert sorted(called) == sorted("ab" * (4 if is_batch else 2))
     assert (turn.calls, turn.server_us) == (len(called), pytest.approx(5))
 
 
 async def measure(folder, workloads):
-    chosen = [command.WORKLOADS[name] for name in workloads]
     names = list(command.CONTENDERS)
-    return await command.measure(folder, chosen, names, rounds=1, seconds=0.05, key_count=20)
+    return await command.measure(folder, workloads, names, rounds=1, seconds=0.05, key_count=20)
 
 
 @pytest.mark.long
@@ -38,12 +37,26 @@ async def measure(folder, workloads):
 async def test_every_contender_is_measured(tmp_path):
     pytest.importorskip("grpc")
     pytest.importorskip("hiredis")
-    result = await measure(tmp_path, ["one", "batch", "saved", "once"])
+    result = await measure(
+        tmp_path, ["64", "batch", "read", "saved", "saved-large", "once", "rest"]
+    )
     assert result.failures == []
-    rivals = [line[1] for line in result.tables["calls"].lines]
-    assert rivals == ["Redis", "A Redis pipeline", "An `UPDATE` for each", "A transaction for each"]
+    assert [tuple(line[:2]) for line in result.tables["calls"].lines] == [
+        ("64 callers", "Redis"),
+        ("A plain `def` handler", "`ask`"),
+        ("`blocking.Router.ask`", "Redis, blocking"),
+        ("`ask_many`", "A Redis pipeline"),
+        ("`read_only` on a store", "`ask`"),
+        ("A saved change", "An `UPDATE` for each"),
+        ("A transaction on 10 B", "A direct change"),
+        ("A transaction on 10 KB", "A direct change"),
+        ("With `once`", "A transaction for each"),
+        ("40 shards of 10 B at rest", ""),
+        ("20 shards of 10 KB at rest", ""),
+    ]
     costs = {label: "".join(cells) for label, *cells in result.tables["calls-costs"].lines}
-    assert costs.keys() == {label for label, _ in command.CONTENDERS.values()}
+    ways = command.CONTENDERS.values()
+    assert costs.keys() == {way.label for way in ways if way.server not in command.WITH_DATABASE}
     assert all(float(cell.replace(",", "")) > 0 for cell in costs.values())
 
 
@@ -64,7 +77,7 @@ async def test_every_kind_of_stream_is_measured(tmp_path):
     size = {"rounds": 1, "seconds": 0.05, "key_count": 20}
     result = await command.measure(tmp_path, [], [], streams=list(command.KINDS), **size)
     lines = result.tables["streams"].lines
-    assert [line[0] for line in lines] == list(command.KINDS.values())
+    assert [line[0] for line in lines] == [label.format(100) for label in command.KINDS.values()]
     assert all(float(line[1].split()[0].replace(",", "")) > 0 for line in lines)
 
 
