@@ -57,7 +57,7 @@ async def kill(executor: Executor, others: Iterable[Executor]) -> None:
     runner._shards.clear()
     for other in others:
         _end_requests(other, tasks)
-    await executor._close()
+    await executor._membership.close()
 
 
 def _drop_callbacks_of_killed(loop: Any) -> None:

@@ -37,7 +37,7 @@ class Site:
 
     async def add(self, name):
         executor = await self.fleet.add(name, host=name[0])
-        executor._call_port._witness._dialer.name = name
+        executor._membership.calls.port._witness._dialer.name = name
         self._names[executor._profile.call_address] = name
 
     async def failing(self, name, keys=KEYS):

@@ -133,7 +133,7 @@ async def test_cancellation_during_the_join_stops_started_shards(fake, callback_
     fake.assign(a=to_run(epoch=5))
     executor = fake.new_executor(callback_log)
     # Keep `__aenter__` waiting for the join, while its heartbeats and polls already run.
-    join = "shard_coordinator.executor.executor.wait_for_join"
+    join = "shard_coordinator.executor.membership.wait_for_join"
     monkeypatch.setattr(join, lambda *_: asyncio.Event().wait())
     entering = asyncio.create_task(executor.__aenter__())
     await until(executor.running)
