@@ -67,14 +67,10 @@ def _utilisation(row: Row) -> object:
     return _percent("utilisation")(row) if row.get("has_capacity", True) else None
 
 
-def _owned_load(row: Row) -> Any:
-    """The load of the shards in `SHARDS`. An older node has only that after the moves under way."""
-    return row.get("owned_load", row.get("load"))
-
-
 def _owned_utilisation(row: Row) -> object:
-    is_known = row.get("utilisation") is not None
-    return f"{_owned_load(row) / row['capacity']:.0%}" if is_known else None
+    load = row.get("owned_load")
+    is_known = load is not None and row.get("utilisation") is not None
+    return f"{load / row['capacity']:.0%}" if is_known else None
 
 
 def _recent(row: Row) -> object:
@@ -177,7 +173,7 @@ EXECUTORS: Final = TableLayout(
         field_column("host"),
         field_column("address"),
         field_column("shards"),
-        Column("LOAD", _owned_load),
+        field_column("owned_load", "LOAD"),
         Column("USED", _owned_utilisation),
         Column("HEARTBEAT", _seconds("heartbeat_age_s")),
         _count_column("starting"),

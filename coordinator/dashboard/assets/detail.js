@@ -69,7 +69,7 @@ export function renderExecutor(executor, { pool, placement, drainList, open }) {
     .filter((target) => drainList.drains.some((one) => one.target === target))
     .map((target) => describeElsewhere(drainList, target)).find(Boolean);
   const column = placement?.executors.find((one) => one.executor === executor.executor);
-  const load = executor.owned_load ?? executor.load; // an older leader does not send the first
+  const load = executor.owned_load;
   const { format } = unitFor(placement !== null, placement?.high_mark);
   const process = executor.process ?? {};
   return [

@@ -78,7 +78,7 @@ def test_one_function_decides_whether_a_stop_is_clean():
 
 
 def test_activity_does_not_grow_back():
-    """Give a new fact to a record with methods, as in `ownership/progress.py`."""
+    """Give a new fact to a record with methods, as in `ownership/block_record.py`."""
     writers = {
         path
         for path, node in nodes()

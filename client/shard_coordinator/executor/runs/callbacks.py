@@ -18,7 +18,11 @@ ShardCallback = Callable[[Shard], Awaitable[None] | None]
 
 
 class CallbackRun(Run):
-    """One call of each callback. Nothing shows whether the shard works between them."""
+    """A run that begins with a call of `on_start`, and ends with a call of `on_stop`.
+
+    Unlike a task, it has no function that keeps running, so the shard counts as running from the
+    return of `on_start` until its stop. `scope` follows the tasks that `on_start` has created.
+    """
 
     scope: BackgroundScope
     _on_end: Callable[[BaseException | None], object]
@@ -27,8 +31,11 @@ class CallbackRun(Run):
         self, on_start: ShardCallback, on_stop: ShardCallback, survivors: Survivors, shard: Shard
     ) -> None:
         if not (is_async(on_start) or is_async(on_stop)):
-            halves = StartAndStop()
-            on_start, on_stop = partial(halves.start, on_start), partial(halves.stop, on_stop)
+            # Plain callbacks may run in different threads. What a framework keeps for the
+            # start, such as Flask's `db.session`, must still reach the stop.
+            frameworks = StartAndStop()
+            on_start = partial(frameworks.start, on_start)
+            on_stop = partial(frameworks.stop, on_stop)
         self._on_start: Final = on_start
         self._on_stop: Final = on_stop
         self._shard: Final = shard
@@ -52,7 +59,11 @@ class CallbackRun(Run):
         await (self._early_stop or self._call_on_stop())
 
     def _stop_for_restart(self, error: BaseException) -> None:
-        """End the run, because a move that was then withdrawn has ended one of its tasks."""
+        """Stop the run now, so that the executor starts the shard again.
+
+        A move has ended one of the run's tasks, and was then withdrawn. The shard stays here, and
+        only a new call of `on_start` brings that task back.
+        """
 
         async def stop() -> None:
             await self.scope.wait_for_work()

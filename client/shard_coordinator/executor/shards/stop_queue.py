@@ -142,7 +142,7 @@ class StopQueue:
         active = [
             shard
             for shard, at in self._began_at.items()
-            if now - at < hung_after_s and not shard.activity.thread_wait.is_all_that_is_left
+            if now - at < hung_after_s and not shard.activity.thread_wait.is_only_waiting
         ]
         for needed in filter(None, map(thread_of, self._began_at)):
             needed.mark_if_hung(hung_after_s)

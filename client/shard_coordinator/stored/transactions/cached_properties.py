@@ -1,13 +1,19 @@
 """Keeps a `cached_property` from causing a conflict, and from outliving the data that it is from.
 
-Reading one stores its result in the record, so two reads look like two changes of one field. And a
-result that one side has computed knows nothing of the other side's changes. That side may even have
-reset the property, but in its own record, which had no result yet.
+A transaction's block works on a copy of a record, while other code may change the original. At the
+commit, the changes of both are merged. A cached property makes two problems for that:
 
-A program can also assign such a property, or change the list that it has returned. That is data,
-which follows the rules of any other field. To tell the two apart, the function is called again: a
-field is a mere *result* if the function gives an equal one. That is needed only if both sides have
-changed something. The block's results are then dropped, and those of other code are checked again.
+- Reading it stores its value in the record. If the block and other code both read it, they seem to
+  have changed the same field, which is a conflict.
+- A value that one of them has computed does not include the changes of the other. Suppose that
+  other code reads `total`, while the block adds an item and resets `total`. The block's copy had no
+  `total`, so the reset is no change, and the merged record would keep the old total.
+
+Such fields cannot simply be ignored, because a program can also assign the property, or change the
+list that it has returned. That is data, which follows the rules of any other field. To tell the two
+apart, the property's function is called again. If it returns an equal value, the field is only a
+*result*. The commit drops the block's results if other code has changed anything. After the merge,
+it computes the results of other code again, and drops those that differ.
 """
 
 import contextlib

@@ -14,9 +14,7 @@ from coordinator.core.placement.pools_and_ceilings import OTHER_UNIT_RATIO
 from coordinator.core.queries.conditions.blame import are_few
 from coordinator.core.queries.conditions.imports import unmatched_executors
 from coordinator.core.queries.conditions.model import Finding, Observation, Severity
-from coordinator.core.queries.shard_health import (
-    EXAMINED_MAX,
-)
+from coordinator.core.queries.shard_health import EXAMINED_MAX
 from coordinator.core.queries.traffic import list_names
 from coordinator.core.state.room import current_room, describe_wait
 
@@ -101,15 +99,18 @@ def _unstartable_keys(seen: Observation) -> list[str]:
         if known.starts
         and seen.now - known.since >= UNASSIGNED_S
         and key not in blamed
-        and (
-            key in namespace.strikes.failed or key in namespace.shards
-        )  # the first lookup is faster
+        # The shard must still exist. One that is marked as failed does, and is faster to look up.
+        and (key in namespace.strikes.failed or key in namespace.shards)
         and not (has_failing_tasks and _task_fails(seen, key))
     ]
 
 
 def _task_fails(seen: Observation, key: str) -> bool:
-    """Then it has started. A new leader takes a task that was given up for a failed start."""
+    """Whether the shard has started on its owner, and it is its task that keeps failing.
+
+    An owner may give up a shard whose task fails. A new leader did not see the reason, and counts
+    that as a failed start. Without this check, it would report the shard as having no owner.
+    """
     series = seen.soft.tasks.of_shard(seen.namespace.shards[key])
     return series is not None and series.signal is Signal.TASK
 
