@@ -1,36 +1,42 @@
 """Many due messages for keys that start slowly cost no more than those starts."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 
-from shard_coordinator.executor.calls import courier
+from shard_coordinator.executor.calls import counts, courier
 from shard_coordinator.executor.calls.notices import NOTICE
 from shard_coordinator.stored.database import message_queries
 from tests.client.once.bank import send, work
 
-KEY_COUNT = 120
+KEY_COUNT = 40
+CLAIMS_MAX = 8
 
 
-@pytest.mark.long
-async def test_each_key_gets_few_notices_although_the_starts_are_behind(bank, monkeypatch):
-    notices, begin, store = [], courier.Courier.begin, bank.store()
+@pytest.mark.parametrize("start_s", [0.5, 3], ids=["within a notice", "longer than a notice"])
+async def test_each_key_starts_once_although_the_starts_are_behind(bank, monkeypatch, start_s):
+    notices, starts, queued, timeouts, store = Counter(), Counter(), [], [], bank.store()
+    begin = courier.Courier.begin
 
     def count_and_begin(self, call):
         if call.frame.method == NOTICE.name:
-            notices.append(call.frame.key)
+            notices[call.frame.key] += 1
+            queued.append(len(notices) - len(starts))
         begin(self, call)
 
     async def start_slowly(shard):
-        await asyncio.sleep(0.5)
+        starts[shard.key] += 1
+        await asyncio.sleep(start_s)
         async with store.open(shard), store.use(shard) as stored:
             yield stored
 
     monkeypatch.setattr(courier.Courier, "begin", count_and_begin)
+    monkeypatch.setattr(counts.CallCounts, "count_reported", lambda *drop: timeouts.append(drop))
     for module in (courier, message_queries):
-        monkeypatch.setattr(module, "CLAIMS_MAX", 10)
-    options = {"state": start_slowly, "store": store, "max_concurrent_callbacks": 1}
-    executor = bank.cluster.executor("a", **options)
+        monkeypatch.setattr(module, "CLAIMS_MAX", CLAIMS_MAX)
+    options = {"store": store, "max_concurrent_callbacks": 1, "idle_timeout_s": 5}
+    executor = bank.cluster.executor("a", state=start_slowly, **options)
 
     @executor.serve(work)
     async def handle(shard, request, state):
@@ -38,6 +44,9 @@ async def test_each_key_gets_few_notices_although_the_starts_are_behind(bank, mo
 
     await bank.enter(executor)
     await bank.ask("ann", "", *(send(f"k{n}", "x", after=1) for n in range(KEY_COUNT)))
-    await bank.delivered(within_s=0.5 * KEY_COUNT + 20)
+    await bank.delivered(within_s=start_s * KEY_COUNT + 20)
     assert bank.runs["x"] == KEY_COUNT
-    assert len(notices) < 5 * KEY_COUNT
+    assert set(starts.values()) == {1}
+    assert notices.total() < 2 * KEY_COUNT
+    assert max(queued) <= 2.5 * CLAIMS_MAX
+    assert not timeouts

@@ -13,25 +13,21 @@ import asyncio
 import contextlib
 import logging
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from functools import partial
 from typing import Final
 
 from shard_coordinator import errors
 from shard_coordinator._support.clock import lease_now_s
 from shard_coordinator._support.log_throttle import LogThrottle
-from shard_coordinator._support.tasks import cancel_tasks
-from shard_coordinator._support.waiters import wait_for_change
 from shard_coordinator.executor.calls.failures import text_of
-from shard_coordinator.executor.calls.incoming import NOT_HERE, Incoming
+from shard_coordinator.executor.calls.incoming import Incoming
 from shard_coordinator.executor.calls.methods import Served
+from shard_coordinator.executor.calls.notice_answers import NoticeAnswers
 from shard_coordinator.executor.calls.notices import NOTICE, Notices
 from shard_coordinator.executor.calls.round_queue import RoundQueue
 from shard_coordinator.executor.calls.rounds import Rounds
 from shard_coordinator.executor.shards.runner import ShardRunner
-from shard_coordinator.link.call_frames import Ask, Outcome, encode
 from shard_coordinator.ownership.messages import CLAIMS_MAX, OnceStore
 from shard_coordinator.ownership.participants import Participant
-from shard_coordinator.routing.attempts import RETRY_MAX_S
 from shard_coordinator.routing.router import Router
 
 _log: Final = logging.getLogger("shard_coordinator.executor")
@@ -44,9 +40,7 @@ _SWEEP_S: Final = 60.0
 _SWEEP_PAUSE_S: Final = 0.02  # between two statements, for other writers
 _ROLE_CHECK_S: Final = 3.0
 _ROLE_POLL_S: Final = 0.01
-_ARRIVALS_MAX: Final = 10_000
 _LOG_S: Final = 60.0
-_NONE: Final = encode(None)
 _NEEDS_ROLE: Final = (
     "methods with `once` need a token with the worker role, or `router_token_file`, because their"
     " executor starts the receivers of messages"
@@ -69,13 +63,11 @@ class Courier(Participant):
         self.mailbox: Final = store.attach(runner.participants, namespace, self._announce)
         self._begin: Final = begin
         self._lookups: Final = runner.lookups
-        self._runner: Final = runner
         self._router: Final = router
         self._rounds: Final = Rounds(store, self.mailbox, served, begin)
-        self._queue: Final = RoundQueue(self._run_round, self._answer_notice)
+        self._answers: Final = NoticeAnswers(runner, self._add_if_running)
+        self._queue: Final = RoundQueue(self._run_round, self._answers.answer)
         self._notices: Final = Notices(router, self.mailbox.explain)
-        self._unanswered: Final[dict[str, Incoming]] = {}  # notices, by key
-        self._arrivals: Final[set[asyncio.Task[None]]] = set()
         self._cursor: tuple[int, str] | None = None
         self._log_throttle: Final = LogThrottle(_LOG_S)
         runner.participants.add(self)
@@ -116,7 +108,7 @@ class Courier(Participant):
         with contextlib.closing(self.mailbox):
             await self._queue.close()
             await self._notices.close()
-            await cancel_tasks(list(self._arrivals))
+            await self._answers.close()
             await self._router.__aexit__(None, None, None)
 
     # Polls
@@ -136,7 +128,7 @@ class Courier(Participant):
     @property
     def is_idle(self) -> bool:
         """Whether no message is on its way here."""
-        return self._queue.is_idle and self._notices.is_idle and not self._arrivals
+        return self._queue.is_idle and self._notices.is_idle and not self._answers.start_count
 
     async def _scan(self) -> bool:
         has_more, has_found = True, False
@@ -156,7 +148,7 @@ class Courier(Participant):
         """
         earlier = None
         while True:
-            while len(self._arrivals) >= CLAIMS_MAX // 2:  # noqa: ASYNC110 - each of them times out
+            while self._answers.start_count >= CLAIMS_MAX // 2:  # noqa: ASYNC110 - a poll is enough
                 await asyncio.sleep(_BUSY_CLAIM_S / 2)
             keys = await self.mailbox.claim()
             notices = self._notices.send([key for key in keys if not self._add_if_running(key)])
@@ -202,46 +194,10 @@ class Courier(Participant):
 
     def begin(self, call: Incoming) -> None:
         """Take a notice, and pass any other call on to its stages."""
-        if call.frame.method != NOTICE.name:
+        if call.frame.method == NOTICE.name:
+            self._answers.take(call)
+        else:
             self._begin(call)
-        elif self._lookups.owned(call.frame.key) is not None:
-            self._take_notice(call)
-        elif call.frame.may_be_arriving and len(self._arrivals) < _ARRIVALS_MAX:
-            self._arrivals.add(task := asyncio.create_task(self._await_arrival(call.frame)))
-            task.add_done_callback(partial(self._end_arrival, call))
-        else:
-            call.fail(Outcome.REJECTED, NOT_HERE)
-
-    async def _await_arrival(self, frame: Ask) -> None:
-        """Wait briefly for the key's assignment, and then longer for its start.
-
-        A call polls here, and is soon sent again. A backlog has thousands of notices open, whose
-        polls and repeats would take the CPU that the starts need.
-        """
-        key, runner = frame.key, self._runner
-        if self._is_awaited(key):
-            await wait_for_change(key, [runner.starts], RETRY_MAX_S)
-        if self._is_awaited(key) and runner.reconciler.is_assigned(key):
-            await wait_for_change(key, [runner.starts], frame.left_s / 4)
-
-    def _is_awaited(self, key: str) -> bool:
-        return self._lookups.owned(key) is None and self._lookups.may_arrive(key)
-
-    def _end_arrival(self, call: Incoming, task: asyncio.Task[None]) -> None:
-        self._arrivals.discard(task)
-        if self._lookups.owned(call.frame.key) is None:
-            call.fail(Outcome.REJECTED, NOT_HERE)
-        else:
-            self._take_notice(call)
-
-    def _take_notice(self, call: Incoming) -> None:
-        self._answer_notice(call.frame.key)  # one is enough to hold back the claims
-        self._unanswered[call.frame.key] = call
-        self._queue.add(call.frame.key)
-
-    def _answer_notice(self, key: str) -> None:
-        if (call := self._unanswered.pop(key, None)) is not None:
-            call.answer(Outcome.RETURNED, _NONE)
 
     def _warn(self, event: str, error: Exception) -> None:
         if self._log_throttle.allows(lease_now_s(), event):
