@@ -10,12 +10,19 @@ A handler that holds a gate may wait for a call that comes back to it. The call'
 only if both are in one chain; see `ownership/chains.py`. Two chains can also wait for each other at
 two keys, which neither owner can see. So a handler's call waits only for a while behind a handler
 that may be waiting for a call too. The older chain gets longer, so that one of the two succeeds.
+
+A handler may wake a stream or a long poll as its last step. Its change is usually applied in that
+same step, but not if other values must be saved first. The reader would then find nothing, and wait
+again. So readers that resume are *held* from the handler's end until its change is applied. They
+are not held earlier, because the handler may be waiting for them, as at a full queue.
 """
 
 import asyncio
 from collections import deque
-from typing import Final
+from collections.abc import Awaitable
+from typing import Any, Final
 
+from shard_coordinator._support.user_code.stepped import Resume, Stepped, suspension
 from shard_coordinator.executor.calls.incoming import Incoming
 from shard_coordinator.link.call_frames import Outcome
 from shard_coordinator.ownership.activity import Rank, Use
@@ -39,7 +46,7 @@ _LIKELY_CYCLE: Final = (
 class Place:
     """A call's place at a gate, or inside it. Call `leave` in any case."""
 
-    __slots__ = ("_gate", "_gates", "_shard", "is_alone", "use", "waiter")
+    __slots__ = ("_gate", "_gates", "_held", "_shard", "is_alone", "use", "waiter")
 
     def __init__(self, gates: Gates, shard: Shard, *, is_alone: bool) -> None:
         self.is_alone: Final = is_alone
@@ -48,6 +55,7 @@ class Place:
         self._gates: Final = gates
         self._shard: Final = shard
         self._gate: _Gate | None = None
+        self._held: list[asyncio.Future[None]] | None = None
 
     async def enter(self, call: Incoming) -> bool:
         """Wait until the handler may begin. Return False if the call was refused or given up."""
@@ -78,11 +86,26 @@ class Place:
         elif ranks and waited_s >= (_OLDER_S if began_at < min(ranks)[0] else _YOUNGER_S):
             call.fail(Outcome.OVERLOADED, _LIKELY_CYCLE)
 
+    def hold_readers(self) -> None:
+        """Call this from inside the gate, once the handler has ended."""
+        if self._gate is not None:
+            self._held = self._gate.held = []
+
+    def release_readers(self) -> None:
+        """Undo `hold_readers`, if it was called."""
+        held, self._held = self._held, None
+        if held is not None and self._gate is not None:
+            self._gate.held = None
+            for reader in held:
+                if not reader.done():
+                    reader.set_result(None)
+
     def leave(self) -> None:
-        """Let the next handlers begin. Further calls have no effect."""
-        gate, self._gate = self._gate, None
-        if gate is None:
+        """Let the readers and the next handlers go on. Further calls have no effect."""
+        if (gate := self._gate) is None:
             return
+        self.release_readers()
+        self._gate = None
         is_inside = self.waiter is None or self.waiter.done()
         (gate.inside if is_inside else gate.waiting).remove(self)
         while gate.waiting and gate.has_room(gate.waiting[0]):
@@ -92,11 +115,12 @@ class Place:
 
 
 class _Gate:
-    __slots__ = ("inside", "waiting")
+    __slots__ = ("held", "inside", "waiting")
 
     def __init__(self) -> None:
         self.inside: Final[deque[Place]] = deque()
         self.waiting: Final[deque[Place]] = deque()
+        self.held: list[asyncio.Future[None]] | None = None  # while readers are held
 
     def has_room(self, place: Place) -> bool:
         return not self.inside or not (place.is_alone or self.inside[0].is_alone)
@@ -110,3 +134,21 @@ class _Gate:
 
 type Gates = dict[Shard, _Gate]
 """A shard has a gate only while one of its handlers is inside."""
+
+
+def as_reader[T](gates: Gates, shard: Shard, handling: Awaitable[T]) -> Awaitable[T]:
+    """Delay each later step of a read or a stream while readers are held. No error waits."""
+    has_begun = False
+
+    def step(resume: Resume, error: BaseException | None) -> Any:
+        nonlocal has_begun
+        try:
+            if has_begun and error is None and (gate := gates.get(shard)) and gate.held is not None:
+                gate.held.append(suspension())
+                return gate.held[-1]
+            has_begun = True
+            return resume(error)
+        finally:
+            del error
+
+    return Stepped(handling.__await__(), step)

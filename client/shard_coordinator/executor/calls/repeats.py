@@ -10,7 +10,7 @@ from typing import Any, Final
 
 from shard_coordinator import errors
 from shard_coordinator.executor.calls.failures import is_undecided, text_of
-from shard_coordinator.executor.calls.gates import Gates, Place
+from shard_coordinator.executor.calls.gates import Gates, Place, as_reader
 from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
 from shard_coordinator.executor.calls.kept_values import keeps_value
 from shard_coordinator.executor.calls.methods import Served, has_once
@@ -57,7 +57,7 @@ class _Repeats:
     async def handle(self, call: Incoming, served: Served, shard: Shard, stored: Any) -> Result:
         """See `Handle`. A call with `once` has been saved when this returns."""
         if served.method.read_only or served.is_stream:
-            return await self._inner(call, served, shard, stored)
+            return await as_reader(self._gates, shard, self._inner(call, served, shard, stored))
         place = Place(self._gates, shard, is_alone=served.method.once)
         try:
             if served.method.once:
@@ -139,6 +139,7 @@ class _Run:
                 conflicts_left -= 1
                 if not conflicts_left or self._result is _GIVEN_UP:  # the second is the handler's
                     raise
+                self._place.release_readers()
                 call.request = self._served.requests.decode(call.frame.value)
             else:
                 return self._result
@@ -170,6 +171,7 @@ class _Run:
             raise _UncommittedError(result)
         if outcome is Outcome.RETURNED:
             self._served.responses.decode(value)  # `CallFailed` must not follow a commit
+        self._place.hold_readers()
         self._result = result
         receipt = None if self._receipt is None else self._receipt.with_result(result)
         return receipt, outcome is Outcome.RETURNED
