@@ -9,16 +9,20 @@ from fastapi import FastAPI, Request
 
 from shard_coordinator import SqlStore
 from shard_coordinator.asgi import ShardMiddleware, incoming
+from shard_coordinator.asgi.link.members import Members
 from shard_coordinator.asgi.serving import file_check
 from shard_coordinator.asgi.serving.file_check import deciding_answer
 from shard_coordinator.executor import file_verdict
 from shard_coordinator.executor.file_verdict import Answer, Stage
+from shard_coordinator.link.channels import Kind
 from shard_coordinator.link.control import Control
 from shard_coordinator.stored.database.marks import Marks
 from tests.asgi.stored_app import build_app
 from tests.asgi.workers import executor_name
 from tests.client.cluster import NAMESPACE
 from tests.waiting import until
+
+REFUSED, UNDECIDED, SERVING, SETTLED = Stage
 
 
 @pytest.fixture(autouse=True)
@@ -150,6 +154,33 @@ async def test_of_two_machines_that_start_together_exactly_one_serves(workers):
     assert ready() in ({"a1", "a2"}, {"b1", "b2"})
 
 
+async def test_a_worker_waits_for_one_that_does_not_know_of_its_join_yet(workers, monkeypatch):
+    async def find_later(members, name, is_proven):
+        callers.append(name)
+        return await find(members, name, is_proven) if callers.count(name) > 3 else None
+
+    await start(workers, "a", "a.db")
+    callers, find = [], Members.find
+    monkeypatch.setattr(Members, "find", find_later)
+    await start(workers, "b", "b.db")
+    assert not workers["b"].is_ready
+
+
+async def test_a_worker_waits_for_the_decision_of_the_one_that_it_follows(workers, monkeypatch):
+    async def answer_as_planned(_check, _question):
+        return Kind.END, planned.pop(0) if len(planned) > 1 else planned[0]
+
+    def rank_last(answers, stage, _address):
+        return deciding_answer(answers, stage, "")
+
+    await start(workers, "a", "a.db")
+    planned = [(int(UNDECIDED), True), (int(SETTLED), False)]  # a third worker has gone ahead
+    monkeypatch.setattr(file_check.FileCheck, "answer", answer_as_planned)
+    monkeypatch.setattr(file_check, "deciding_answer", rank_last)
+    await start(workers, "b", "a.db")
+    assert not workers["b"].is_ready
+
+
 @pytest.mark.heavy
 async def test_a_refusal_outlasts_a_restart_but_not_the_end_of_the_others(workers, monkeypatch):
     await start(workers, "a", "a.db")
@@ -194,9 +225,6 @@ async def test_an_error_is_no_evidence_and_the_check_goes_on(workers, monkeypatc
         assert workers["b"].is_ready
     await until(lambda: is_settled(workers, "b") or workers["b"].refusal)
     assert workers["b"].is_ready == (file == "a.db")
-
-
-REFUSED, UNDECIDED, SERVING, SETTLED = Stage
 
 
 @pytest.mark.parametrize(

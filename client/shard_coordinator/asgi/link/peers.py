@@ -16,7 +16,7 @@ from shard_coordinator.link import unix
 from shard_coordinator.link.channels import Kind, Link
 from shard_coordinator.link.control import Control
 from shard_coordinator.link.identity import Credentials, Purpose
-from shard_coordinator.link.peers import LinkClient
+from shard_coordinator.link.peers import LinkClient, LinkRefusedError
 from shard_coordinator.link.wire import PROTOCOL, Wire
 
 _log: Final = logging.getLogger("shard_coordinator.asgi")
@@ -53,5 +53,7 @@ class PeerClient(LinkClient[Link]):
         purpose = Purpose.TLS_CALL if wire.tls else Purpose.UNIX_CALL
         wire.write_handshake(name, self._credentials.proof_for(address, purpose))
         refusal, proof = await wire.read_handshake()
-        if refusal or not self._credentials.accepts(proof, address, Purpose.RESPONSE):
-            raise ConnectionRefusedError(refusal or "another process has the worker's socket")
+        if refusal:
+            raise LinkRefusedError(refusal)
+        if not self._credentials.accepts(proof, address, Purpose.RESPONSE):
+            raise ConnectionRefusedError("another process has the worker's socket")

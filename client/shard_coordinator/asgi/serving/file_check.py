@@ -26,6 +26,7 @@ _log: Final = logging.getLogger("shard_coordinator.asgi")
 _ANSWER_S: Final = 2.0
 _UNDECIDED_S: Final = 3.0  # then a worker serves, and goes on asking
 _RETRY_S: Final = 1.0
+_UNDECIDED_RETRY_S: Final = 0.1
 _POLL_S: Final = 0.01
 
 
@@ -106,7 +107,9 @@ class FileCheck(FileVerdict):
                     self._take(others, answers, stage, address)
         else:
             self._take(others, answers, stage, address)
-        if self._stage is Stage.REFUSED or not others <= answers.keys():
+        if not self.is_decided:
+            await asyncio.sleep(_UNDECIDED_RETRY_S)
+        elif self._stage is Stage.REFUSED or not others <= answers.keys():
             await asyncio.sleep(_RETRY_S)
 
     def _others(self, address: str) -> set[str]:
@@ -129,11 +132,20 @@ class FileCheck(FileVerdict):
     def _take(
         self, asked: set[str], answers: Mapping[str, Answer | None], stage: Stage, address: str
     ) -> None:
-        """`stage` is this worker's from before it asked, as the others' are."""
+        """`stage` is this worker's from before it asked, as the others' are.
+
+        Two kinds of evidence come a moment later, and this worker would serve wrongly without them.
+        A worker refuses the link until its table has this one. And one that is still undecided may
+        be refused in the end, by a worker that has just joined.
+        """
         deciding = deciding_answer(filter(None, answers.values()), stage, address)
         others = self._others(address)  # one that has joined meanwhile may have gone ahead
         is_complete = others <= answers.keys()
-        self._decide(deciding, stage, has_asked_all=others <= asked, is_complete=is_complete)
+        is_early = (deciding is not None and deciding.stage == Stage.UNDECIDED) or any(
+            map(self._peers.health.is_refused, others - answers.keys())
+        )
+        has_asked_all = others <= asked and not is_early
+        self._decide(deciding, stage, has_asked_all=has_asked_all, is_complete=is_complete)
 
     @override
     def _set_stage(self, stage: Stage) -> None:
