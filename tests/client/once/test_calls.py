@@ -1,6 +1,7 @@
 """A call with `once` changes its value at most once for each ID, and a repeat gets its answer."""
 
 import asyncio
+import gc
 import json
 from dataclasses import dataclass
 from typing import Annotated
@@ -9,12 +10,13 @@ import pytest
 from msgspec import Meta
 
 from shard_coordinator import CallFailed, CallRefused, Method, OutcomeUnknown
+from shard_coordinator.executor.calls.incoming import Incoming
 from shard_coordinator.executor.calls.owner_link import OwnerLink
 from shard_coordinator.routing.call_links import CallLink
 from shard_coordinator.stored.database.sql import SqlBackend
 from shard_coordinator.stored.notes import size_of
 from shard_coordinator.stored.saver import Saver
-from tests.client.once.bank import DAY_S, RejectedError, Work, on_all_databases, plain, work
+from tests.client.once.bank import DAY_S, RejectedError, Work, on_all_databases, plain, send, work
 
 
 @on_all_databases
@@ -312,3 +314,16 @@ async def test_a_bad_id_is_refused_at_the_caller(bank, method, call_id, error):
 def test_a_bad_method_is_refused(options):
     with pytest.raises((TypeError, ValueError), match=list(options)[-1]):
         Method[None, None]("m", **options)
+
+
+async def test_calls_and_messages_are_freed_without_a_garbage_collection(bank):
+    async def pay_and_count(call_id):
+        await bank.ask("ann", "pay", send("ann", "credit"), id=call_id)
+        await bank.delivered()
+        await bank.cluster.advance(1)
+        return sum(type(one) is Incoming for one in gc.get_objects())
+
+    await bank.add()
+    bank.stack.callback(gc.enable)
+    gc.disable()
+    assert await pay_and_count("first") >= await pay_and_count("second")

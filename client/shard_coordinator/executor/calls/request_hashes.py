@@ -53,32 +53,33 @@ def is_same_request(request: object, salt: bytes, first: bytes, fields: Fields) 
 
 
 def _hash(request: object, salt: bytes, fields: Fields, *, is_first: bool) -> bytes:
-    def form_of(part: Any, path: str) -> Any:
-        if type(part) in _PLAIN:
-            return part
-        if (record := _compared_parts(part)) is not None:
-            path = _path_of(part, path)
-            names = (
-                fields.setdefault(path, sorted(record)) if is_first else fields.get(path, record)
-            )
-            if not all(map(record.__contains__, names)):
-                raise _LostFieldError
-            pairs = [(name, form_of(record[name], f"{path}.{name}")) for name in sorted(names)]
-            return {"tag": _tag_of(part), "pairs": pairs}
-        inner = f"{path}.*"
-        if isinstance(part, Mapping):
-            pairs = [(form_of(key, f"{path}.#"), form_of(part[key], inner)) for key in part]
-            return {"tag": None, "pairs": sorted(pairs, key=lambda pair: _encode(pair[0]))}
-        if isinstance(part, SEQUENCES):
-            items = [form_of(item, inner) for item in part]
-            return sorted(items, key=_encode) if isinstance(part, set | frozenset) else items
-        if (content := _content_of(part)) is not part:
-            return form_of(content, path)
-        return _scalar(part)
+    form = _form_of(request, "", fields, is_first=is_first)
+    return hashlib.blake2b(_encode(form), digest_size=_HASH_BYTES, salt=salt).digest()
 
-    return hashlib.blake2b(
-        _encode(form_of(request, "")), digest_size=_HASH_BYTES, salt=salt
-    ).digest()
+
+def _form_of(part: Any, path: str, fields: Fields, *, is_first: bool) -> Any:
+    if type(part) in _PLAIN:
+        return part
+    if (record := _compared_parts(part)) is not None:
+        tag, path = _tag_of(part), _path_of(part, path)
+        names = fields.setdefault(path, sorted(record)) if is_first else fields.get(path, record)
+        if not all(map(record.__contains__, names)):
+            raise _LostFieldError
+        pairs = [
+            (name, _form_of(record[name], f"{path}.{name}", fields, is_first=is_first))
+            for name in sorted(names)
+        ]
+        return {"tag": tag, "pairs": pairs}
+    form_of, inner = functools.partial(_form_of, fields=fields, is_first=is_first), f"{path}.*"
+    if isinstance(part, Mapping):
+        pairs = [(form_of(key, f"{path}.#"), form_of(part[key], inner)) for key in part]
+        return {"tag": None, "pairs": sorted(pairs, key=lambda pair: _encode(pair[0]))}
+    if isinstance(part, SEQUENCES):
+        items = [form_of(item, inner) for item in part]
+        return sorted(items, key=_encode) if isinstance(part, set | frozenset) else items
+    if (content := _content_of(part)) is not part:
+        return form_of(content, path)
+    return _scalar(part)
 
 
 def _narrow(part: Any, path: str, fields: Fields) -> None:

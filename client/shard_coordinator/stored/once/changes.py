@@ -119,6 +119,9 @@ class SqlChange:
             await self._commit(block)
         finally:
             self._use.is_copy_changed = None  # the handler has ended
+            block.on_applied = (
+                None  # it refers to this, so only a garbage collection would free them
+            )
             block.end()
 
     def _require_current(self, block: Block) -> None:
