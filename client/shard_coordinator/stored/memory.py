@@ -161,10 +161,11 @@ class Memory:
         self._search_budget = min(self._search_budget, 0) + _SEARCH_BYTES
         while self._unsearched and self._search_budget > 0:
             entry, _ = self._unsearched.popitem()
+            self._search_budget -= _SEARCH_BYTES_PER_KEY  # or each tick would visit all used keys
             if self._is_unused(entry) and not self.saver.is_watched(entry):
                 if not _is_unchanged(entry):
                     self.saver.check(entry)
-                self._search_budget -= _SEARCH_BYTES_PER_KEY + entry.size
+                self._search_budget -= entry.size
 
     async def _drop(self) -> None:
         pacer, with_blocks = SnapshotPacer(), set(self.blocks.copy().values())
