@@ -14,7 +14,7 @@ from shard_coordinator.ownership.shard import Shard
 
 CLAIMS_MAX: Final = 500  # messages in one claim
 INBOX_MAX: Final = 50  # messages that a key reads at a time
-SCAN_MAX: Final = 10_000  # messages in one step of a scan
+SCAN_MAX: Final = 50_000  # messages in one step of a scan
 
 
 class Message(NamedTuple):
@@ -60,7 +60,7 @@ class CallReceipt(NamedTuple):
 class Scanned(NamedTuple):
     """The keys for which a message has become due."""
 
-    keys: list[str]
+    keys: list[str]  # that with the latest message is last
     cursor: tuple[int, str]  # where the next scan begins
     has_more: bool
 

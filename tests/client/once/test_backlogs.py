@@ -7,8 +7,11 @@ import pytest
 
 from shard_coordinator.executor.calls import counts, courier
 from shard_coordinator.executor.calls.notices import NOTICE
+from shard_coordinator.executor.calls.round_queue import RoundQueue
+from shard_coordinator.stored import memory
 from shard_coordinator.stored.database import message_queries
 from tests.client.once.bank import send, work
+from tests.waiting import until
 
 KEY_COUNT = 40
 CLAIMS_MAX = 8
@@ -50,3 +53,25 @@ async def test_each_key_starts_once_although_the_starts_are_behind(bank, monkeyp
     assert notices.total() < 2 * KEY_COUNT
     assert max(queued) <= 2.5 * CLAIMS_MAX
     assert not timeouts
+
+
+async def test_the_latest_of_many_due_keys_has_the_first_round():
+    async def run(key, _limit_s, _on_slow):
+        begun.append(key)
+        return False
+
+    begun, keys = [], [str(n) for n in range(200)]
+    queue = RoundQueue(run, lambda _key: None)
+    queue.add(keys, is_fresh=True)
+    await until(lambda: queue.is_idle)
+    assert begun == keys[::-1]
+
+
+async def test_a_tick_of_the_store_visits_only_some_of_the_running_keys(bank, monkeypatch):
+    await bank.add()
+    await asyncio.gather(*(bank.ask(f"k{n}", "x") for n in range(KEY_COUNT)))
+    visits = Counter()
+    monkeypatch.setattr(memory, "_SEARCH_BYTES", 4 * memory._SEARCH_BYTES_PER_KEY)
+    monkeypatch.setattr(memory.Memory, "_is_unused", lambda *_: visits.update([bank.cluster.now()]))
+    await bank.cluster.advance(1)
+    assert max(visits.values()) == 4

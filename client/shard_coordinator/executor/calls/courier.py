@@ -134,10 +134,9 @@ class Courier(Participant):
         has_more, has_found = True, False
         while has_more:
             keys, self._cursor, has_more = await self.mailbox.scan(self._cursor)
-            for key in keys:
-                if self._lookups.owned(key) is not None:
-                    self._queue.add(key, is_fresh=True)
-                    has_found = True
+            if running := [key for key in keys if self._lookups.owned(key) is not None]:
+                self._queue.add(running, is_fresh=True)
+                has_found = True
         return has_found
 
     async def _claim(self) -> bool:
@@ -173,7 +172,7 @@ class Courier(Participant):
 
     def _add_if_running(self, key: str) -> bool:
         if is_running := self._lookups.owned(key) is not None:
-            self._queue.add(key)
+            self._queue.add([key])
         return is_running
 
     async def _run_round(self, key: str, limit_s: float, on_slow: Callable[[], object]) -> bool:

@@ -9,7 +9,7 @@ delays a timer.
 import asyncio
 import contextvars
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -52,8 +52,13 @@ class RoundQueue:
         """Whether no key has a round, or waits for one."""
         return not self._tasks
 
-    def add(self, key: str, *, is_fresh: bool = False) -> None:
-        """Let the key read its messages after this call."""
+    def add(self, keys: Iterable[str], *, is_fresh: bool = False) -> None:
+        """Let the keys read their messages after this call. Of fresh ones, the last goes first."""
+        for key in keys:
+            self._line_up(key, is_fresh=is_fresh)
+        self._start_more(self._fresh if is_fresh else self._backlog)
+
+    def _line_up(self, key: str, *, is_fresh: bool) -> None:
         if key in self._tasks:
             self._again[key] = is_fresh or self._again.get(key, False)
             return
@@ -62,7 +67,6 @@ class RoundQueue:
         line.keys[key] = None
         if is_fresh:
             line.keys.move_to_end(key)
-        self._start_more(line)
 
     def _has_room(self, line: _Line) -> bool:
         return len(line.running) < _PLACES and len(self._tasks) < _ROUNDS_MAX
@@ -85,7 +89,7 @@ class RoundQueue:
         del self._tasks[key]
         leave_place()
         if has_more or key in self._again:
-            self.add(key, is_fresh=self._again.pop(key, False) and not has_more)
+            self.add([key], is_fresh=self._again.pop(key, False) and not has_more)
 
     async def close(self) -> None:
         """Cancel the rounds."""

@@ -102,25 +102,31 @@ class MessageQueries:
         return bytes_of(rows[0][0]) if rows else None
 
     def scan(self, namespace: str, cursor: tuple[int, str] | None) -> Scanned:
-        """Without a cursor, it finds nothing, and returns one for the present time."""
-        connection, queue = self._connection, queue_of(self._table, namespace)
-        now = now_ms(connection)
-        query = statement(t"SELECT {now} AS next_ms, '' AS id, '' AS shard")
+        """Without a cursor, it finds nothing, and returns one for the present time.
+
+        A later timer waits until the scan has passed a backlog, so the database groups the messages
+        by their shard. One further row has the next cursor: the present, or a full step's end.
+        """
+        now = now_ms(self._connection)
+        query = statement(t"SELECT {now} AS next_ms, {_LAST_ID} AS id, '' AS shard")
         if cursor is not None:
             after_ms, after_id = cursor
-            query = statement(
-                t"{query} UNION ALL SELECT * FROM (SELECT next_ms, id, shard FROM shard_message"
-                t" {index_hint(self._kind, 'shard_message_next')} WHERE queue = {queue}"
+            due = statement(
+                t"FROM shard_message {index_hint(self._kind, 'shard_message_next')}"
+                t" WHERE queue = {queue_of(self._table, namespace)}"
                 t" AND next_ms >= {after_ms} AND (next_ms > {after_ms} OR id > {after_id})"
-                t" AND next_ms <= {now} ORDER BY next_ms, id LIMIT {SCAN_MAX}) m"
+                t" AND next_ms <= {now} ORDER BY next_ms, id"
             )
-        rows = connection.query("next_ms, id, shard", query)
-        keys = [text_of(shard) for shard in dict.fromkeys(row[2] for row in rows) if shard]
-        if len(rows) > SCAN_MAX:
-            last_ms, last_id = max((int(row[0]), row[1]) for row in rows if row[1])
-            return Scanned(keys, (last_ms, text_of(last_id)), has_more=True)
-        (at_ms,) = (int(row[0]) for row in rows if not row[1])
-        return Scanned(keys, (at_ms, _LAST_ID), has_more=False)
+            query = statement(
+                t"{query} UNION ALL SELECT next_ms, id, ''"
+                t" FROM (SELECT next_ms, id {due} LIMIT 1 OFFSET {SCAN_MAX - 1}) e"
+                t" UNION ALL SELECT MAX(next_ms), '', shard"
+                t" FROM (SELECT next_ms, shard {due} LIMIT {SCAN_MAX}) m GROUP BY shard"
+            )
+        rows = self._connection.query("next_ms, id, shard", query)
+        ends = [(int(at_ms), text_of(last_id)) for at_ms, last_id, _ in rows if last_id]
+        found = sorted((int(at_ms), text_of(shard)) for at_ms, _, shard in rows if shard)
+        return Scanned([key for _, key in found], min(ends), has_more=len(ends) > 1)
 
     def next_due_ms(self, namespace: str) -> int | None:
         """It leaves out the messages that wait for a deploy, because those are retried for ever."""

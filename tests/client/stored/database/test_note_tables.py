@@ -148,6 +148,14 @@ def test_a_scan_finds_each_message_once_when_it_becomes_due(tables, monkeypatch)
     assert found == [["a", "b"], ["c"], []]
 
 
+def test_a_scan_names_a_key_once_and_in_the_order_of_its_latest_message(tables):
+    delays_s = {"a": (1, 1, 4), "b": (3,), "B": (2, 2)}
+    tables.commit("ann", *(sent(key, after_s=s) for key, all_s in delays_s.items() for s in all_s))
+    cursor = tables.messages.scan("n", None).cursor
+    tables.now_ms += 4000
+    assert tables.messages.scan("n", cursor)[::2] == (["B", "b", "a"], False)
+
+
 def test_a_claim_ends_after_a_while(tables):
     tables.commit("ann", sent("b\N{SNOWMAN}b"), sent("cyd", after_s=60))
     assert [tables.messages.claim("n") for _ in range(2)] == [["b\N{SNOWMAN}b"], []]
