@@ -34,6 +34,25 @@ async def test_a_repeat_gets_the_first_answer_at_any_owner(bank):
     assert (bank.saved("ann"), bank.runs["x"]) == (["x", "y"], 1)
 
 
+async def test_a_handler_in_a_thread_is_a_transaction_too(bank):
+    executor, add = bank.executor(), Method[str, int]("add", raises=(RejectedError,), once=True)
+
+    @executor.serve(add)
+    def on_add(_shard, text, state):
+        bank.runs[text] += 1
+        state.log.append(text)
+        if text == "bad":
+            raise RejectedError
+        return len(state.log)
+
+    await bank.enter(executor)
+    for _ in range(2):
+        assert await bank.router.ask("ann", add, "x", id=1) == 1
+        with pytest.raises(RejectedError):
+            await bank.router.ask("ann", add, "bad", id=2)
+    assert (bank.saved("ann"), bank.runs) == (["x"], {"x": 1, "bad": 1})
+
+
 async def test_another_request_with_the_same_id_is_refused(bank):
     await bank.add()
     await bank.ask("ann", "x", id=1)

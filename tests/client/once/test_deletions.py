@@ -1,9 +1,7 @@
 """A deletion erases its key, and a restore takes a key back together with its notes."""
 
 import asyncio
-import contextlib
 import logging
-import sqlite3
 
 import pytest
 
@@ -126,11 +124,17 @@ async def test_a_restore_under_running_workers_conserves_a_transfer(bank, has_ar
     await bank.add()
     await bank.ask("ann", "debit 1", send("bob", "credit 1", after=3), id=1)
     await bank.ask("bob", "open")
-    with contextlib.closing(sqlite3.connect(":memory:")) as backup:
-        (live := bank.db.connect()).backup(backup)
-        await bank.ask("ann", "debit 2", send("bob", "credit 2", after=3), id=2)
-        await bank.cluster.advance(5 * has_arrived)
-        backup.backup(live)
+    tables = "shard_state", "shard_fence", "shard_receipt", "shard_message"
+    for table in tables:
+        bank.db.execute(f"DROP TABLE IF EXISTS backup_{table}")
+        bank.db.execute(f"CREATE TABLE backup_{table} AS SELECT * FROM {table}")  # noqa: S608
+    await bank.ask("ann", "debit 2", send("bob", "credit 2", after=3), id=2)
+    await bank.cluster.advance(5 * has_arrived)
+    cursor = (connection := bank.db.connect()).cursor()
+    for table in tables:
+        cursor.execute(f"DELETE FROM {table}")  # noqa: S608
+        cursor.execute(f"INSERT INTO {table} SELECT * FROM backup_{table}")  # noqa: S608
+    connection.commit()
     await bank.ask("ann", "debit 3", send("bob", "credit 3", after=3))
     await bank.delivered()
     assert bank.saved("ann") == ["debit 1", "debit 3"]

@@ -222,11 +222,30 @@ async def test_a_change_that_the_database_refuses_fails_only_its_own_message(ban
     await bank.ask("bob", "0")
     bank.db.execute(
         "CREATE TRIGGER t BEFORE UPDATE ON shard_state WHEN new.value LIKE '%bad%'"
-        " BEGIN SELECT RAISE(ABORT, 'a constraint'); END"
+        " BEGIN SELECT RAISE(ABORT, 'no_bad_text'); END"
+        if bank.db.kind == "sqlite"
+        else "ALTER TABLE shard_state ADD CONSTRAINT no_bad_text CHECK (value NOT LIKE '%bad%')"
     )
     await bank.ask("ann", "", *(send("bob", one, after=1) for one in ("1", "bad", "2")))
     await bank.cluster.until(lambda: bank.saved("bob") == ["0", "1", "2"])
-    assert "a constraint" in bank.column("error")[0]
+    assert "no_bad_text" in bank.column("error")[0]
+
+
+async def test_a_message_outlasts_its_senders_finish_and_waits_for_its_namespace(bank):
+    executor, leave = bank.executor(), Method[None, None]("leave", once=True)
+
+    @executor.serve(leave)
+    async def on_leave(shard, _request, stored):
+        stored.send("bob", work, Work("x"), namespace="other")
+        shard.finish()
+
+    await bank.enter(executor)
+    await bank.router.ask("ann", leave, None)
+    await bank.cluster.until(lambda: not bank.cluster.owners())
+    await bank.cluster.create_namespace("other")
+    await bank.add("o", namespace="other")
+    await bank.delivered()
+    assert (bank.saved("bob", "other"), bank.saved("bob")) == (["x"], None)
 
 
 async def test_a_message_whose_save_is_late_does_not_run_again(bank, monkeypatch):
@@ -328,6 +347,7 @@ async def test_a_sender_without_handlers_reports_a_stuck_message_after_a_restart
 
 async def test_a_second_store_has_names_of_its_own_and_reaches_the_executors_handlers(bank):
     executor, begin = bank.executor(), Method[None, None]("begin")
+    bank.db.execute("DROP TABLE IF EXISTS trials")
     trials = bank.store(table="trials")
 
     @executor.serve(begin)
