@@ -24,6 +24,8 @@ THREAD_NAME: Final = "shard-callback"  # while it runs one; virtual time waits f
 _IDLE_THREAD_NAME: Final = "shard-idle"
 THREAD_RETRY_S: Final = 0.5  # delay before retrying when no thread can be started
 
+type Outcome = tuple[Any, BaseException | None]
+
 
 def is_async(function: Callable[..., object]) -> bool:
     """Whether the callable is a coroutine function or has an async `__call__`."""
@@ -64,6 +66,26 @@ def exit_as_error() -> Iterator[None]:
 
 def _failure_of(error: BaseException) -> RuntimeError:
     return RuntimeError(f"{type(error).__name__} in a callback: {error}")
+
+
+def outcome_of(function: Callable[[], object]) -> Outcome:
+    """Call a function in a callback's thread. Return its result and its error."""
+    try:
+        return function(), None
+    except BaseException as error:  # noqa: BLE001 - re-raised on the event loop
+        return None, error
+    finally:
+        known_threads.add_current()
+
+
+def result_of(outcome: Outcome) -> Any:
+    """Return the result, or raise the error."""
+    result, failure = outcome
+    if isinstance(failure, Exception):
+        raise failure
+    if failure is not None:  # SystemExit in a thread must not end the process
+        raise _failure_of(failure)
+    return result
 
 
 async def catch_callback(
@@ -140,38 +162,45 @@ class CallbackThread:
         self._busy_since = self._loop.time()
         self._free_or_hung.clear()
         try:
-            thread = self._thread = self._thread or await pacing.paced(self._start())
+            await self.start()
         except asyncio.CancelledError:
             self._set_free()
             raise
-        outcome: asyncio.Future[tuple[T, BaseException | None]] = self._loop.create_future()
+        waiter: asyncio.Future[Outcome] = self._loop.create_future()
 
-        def deliver(result: Any, error: BaseException | None) -> None:
-            thread.name = _IDLE_THREAD_NAME
-            if not outcome.done():
-                outcome.set_result((result, error))
+        def deliver(outcome: Outcome) -> None:
+            self.rest()
+            if not waiter.done():
+                waiter.set_result(outcome)
             self._set_free()
 
         def work() -> None:
-            result, failure = None, None
+            outcome = outcome_of(function)
             try:
-                result = function()
-            except BaseException as error:  # noqa: BLE001 - re-raised on the event loop
-                failure = error
-            known_threads.add_current()
-            try:
-                self._loop.call_soon_threadsafe(deliver, result, failure)
+                self._loop.call_soon_threadsafe(deliver, outcome)
             except RuntimeError:  # the event loop is closed
                 _log.debug("callback_outlived_loop callback=%r", function)
 
-        thread.name = THREAD_NAME
-        self._queue.put(work)
-        result, failure = await outcome
-        if isinstance(failure, Exception):
-            raise failure
-        if failure is not None:  # SystemExit in a thread must not end the process
-            raise _failure_of(failure)
+        self.post(work)
+        result: T = result_of(await waiter)
         return result
+
+    async def start(self) -> None:
+        """Start the thread, unless it runs."""
+        self._thread = self._thread or await pacing.paced(self._start())
+
+    def post(self, work: Callable[[], None]) -> None:
+        """Give the started thread a function that raises nothing. Safe in any thread."""
+        self._name(THREAD_NAME)
+        self._queue.put(work)
+
+    def rest(self) -> None:
+        """Record that the event loop has the outcome of all that was posted."""
+        self._name(_IDLE_THREAD_NAME)
+
+    def _name(self, name: str) -> None:
+        if self._thread is not None:
+            self._thread.name = name
 
     async def _start(self) -> threading.Thread:
         # Keep trying: a callback that never ran must not be reported as finished or failed.

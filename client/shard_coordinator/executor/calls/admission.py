@@ -48,7 +48,8 @@ class Admission:
         self._receiver: Final = receiver
         self._states: Final = states
         self._loop: Final = asyncio.get_running_loop()
-        self._limits: Final = {False: CallLimits(), True: CallLimits()}  # by `is_stream`
+        self._call_limits: Final = CallLimits()
+        self._stream_limits: Final = CallLimits()
         self._thread_limits: Final = ThreadLimits()
         self._is_closed = False
 
@@ -67,13 +68,14 @@ class Admission:
         elif frame.id is not None and not served.method.once:
             text = "its owner's method lacks `once=True`; deploy owners first"
             self._refuse(call, served, Outcome.NOT_ONCE, text)
-        elif self.tasks and (
-            overload := self._limits[served.is_stream].overload(served, frame.key)
-        ):
+        elif self.tasks and (overload := self._limits_of(served).overload(served, frame.key)):
             self._refuse(call, served, Outcome.OVERLOADED, overload)
         else:
             return served
         return None
+
+    def _limits_of(self, served: Served) -> CallLimits:
+        return self._stream_limits if served.is_stream else self._call_limits
 
     def _refuse(self, call: Incoming, served: Served | None, outcome: Outcome, text: str) -> None:
         """Only the owner may end a call. A router also tries a former owner, and the next one."""
@@ -132,7 +134,7 @@ class Admission:
         """Count a call that waits. No other call can begin beside one that does not."""
         call.task = task
         self.tasks.add(task)
-        self._limits[served.is_stream].add(served, call.frame)
+        self._limits_of(served).count(served, call.frame, 1)
         if call.phase is not Phase.BEGUN:
             # Without an answer, its caller could not know that it has not begun.
             left_s = min(call.frame.left_s, _WAIT_MAX_S)
@@ -152,7 +154,7 @@ class Admission:
             call.turn.end()
         if call.task is not None:
             self.tasks.discard(call.task)
-            self._limits[served.is_stream].remove(served, call.frame)
+            self._limits_of(served).count(served, call.frame, -1)
             call.task = None
         if call.timer is not None:
             call.timer.cancel()

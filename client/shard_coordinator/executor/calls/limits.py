@@ -7,7 +7,7 @@ while it has far less than is left of that. A reserve inside the limit would ref
 A `max_calls` that the program has set gets no reserve, because it may protect a resource.
 """
 
-from typing import Final
+from typing import Final, Literal
 
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.link.call_frames import Ask
@@ -43,22 +43,14 @@ class CallLimits:
             return f"its owner has {self._held_bytes >> 20} MiB of requests in progress"
         return ""
 
-    def add(self, served: Served, frame: Ask) -> None:
-        """Count a call."""
-        key, size = frame.key, len(frame.value) + len(frame.metadata) + len(frame.trace)
-        served.count += 1
-        served.counts[key] = served.counts.get(key, 0) + 1
-        self._held_bytes += size
-        self._bytes_by_key[key] = self._bytes_by_key.get(key, 0) + size
-
-    def remove(self, served: Served, frame: Ask) -> None:
-        """Undo `add`."""
-        key, size = frame.key, len(frame.value) + len(frame.metadata) + len(frame.trace)
-        served.count -= 1
-        if count := served.counts.pop(key) - 1:
+    def count(self, served: Served, frame: Ask, step: Literal[1, -1]) -> None:
+        """Add a call, or remove it."""
+        key, size = frame.key, step * (len(frame.value) + len(frame.metadata) + len(frame.trace))
+        served.count += step
+        if count := served.counts.pop(key, 0) + step:
             served.counts[key] = count
-        self._held_bytes -= size
-        if held := self._bytes_by_key.pop(key, 0) - size:
+        self._held_bytes += size
+        if held := self._bytes_by_key.pop(key, 0) + size:
             self._bytes_by_key[key] = held
 
 
