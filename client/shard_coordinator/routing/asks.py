@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
+from msgspec import Struct
 
 from shard_coordinator import errors
 from shard_coordinator._support.alarm import Alarm
@@ -58,8 +59,7 @@ class AskResults[K, R]:
     """What `Router.ask` would have raised."""
 
 
-@dataclass(slots=True, eq=False)
-class _Group:
+class _Group(Struct, eq=False):
     """The calls of one `ask` or `ask_many`, which share a method, a deadline and a waiting task."""
 
     asker: Asker
@@ -69,7 +69,7 @@ class _Group:
     deadline: float
     caller: Caller | None
     call_id: bytes | None = None
-    calls: list[_Call] = field(default_factory=list)
+    calls: list[_Call] = msgspec.field(default_factory=list)
     open_count: int = 0
     open_bytes: int = 0
     waiter: asyncio.Future[None] | None = None
@@ -83,8 +83,7 @@ class _Returned:
     value: Any
 
 
-@dataclass(slots=True, eq=False)
-class _Call:
+class _Call(Struct, eq=False):
     """One call. To `LinkRepair`, it is a channel."""
 
     group: _Group

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import queue
 import random
 import threading
 import time
@@ -9,6 +10,7 @@ from functools import partial
 
 import pytest
 
+from shard_coordinator._support.user_code.callbacks import THREAD_NAME, CallbackThread
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 
 
@@ -54,3 +56,56 @@ async def test_each_function_runs_once_and_gives_its_own_result(threads, closes)
 
     await asyncio.gather(*map(call, range(0, 800, 50)))
     assert sorted(ran) == list(range(800))
+
+
+async def test_calls_in_turn_keep_one_thread_and_so_its_connection(threads):
+    await asyncio.gather(*(threads.run(int) for _ in range(5)))
+    while any(thread.name == THREAD_NAME for thread in threading.enumerate()):  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+    assert len({await threads.run(threading.get_ident) for _ in range(200)}) == 1
+
+
+async def test_a_function_that_blocks_gets_all_waiting_calls_a_thread_at_once(threads, monkeypatch):
+    meet = partial(threading.Barrier(12).wait, 20)
+    await asyncio.gather(*(threads.run(meet) for _ in range(12)))
+    while any(thread.name == THREAD_NAME for thread in threading.enumerate()):  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
+    post, posted, has_begun = CallbackThread.post, queue.SimpleQueue(), threading.Semaphore(0)
+    may_end = threading.Event()
+
+    def block():
+        has_begun.release()
+        may_end.wait(20)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(CallbackThread, "post", lambda *wake_up: posted.put(wake_up))
+        calls = asyncio.gather(*(threads.run(block) for _ in range(12)))
+        await asyncio.sleep(0)
+        for _ in range(2):
+            post(*posted.get_nowait())
+            assert has_begun.acquire(timeout=20)
+    woken = [posted.get_nowait() for _ in range(posted.qsize())]
+    may_end.set()
+    for wake_up in woken:
+        post(*wake_up)
+    await calls
+    assert len(woken) == 10
+
+
+async def test_a_cancelled_call_waits_for_its_function_whose_thread_then_ends(threads):
+    ran_in, may_end = queue.SimpleQueue(), threading.Event()
+
+    def hang():
+        ran_in.put(threading.current_thread())
+        may_end.wait(20)
+
+    call = asyncio.create_task(threads.run(hang))
+    thread = await asyncio.to_thread(ran_in.get, timeout=20)
+    call.cancel()
+    assert await threads.run(int) == 0
+    assert not call.done()
+    may_end.set()
+    await asyncio.wait([call])
+    await asyncio.to_thread(thread.join, 5)
+    assert call.cancelled()
+    assert not thread.is_alive()
