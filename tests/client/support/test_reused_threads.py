@@ -10,7 +10,7 @@ from functools import partial
 
 import pytest
 
-from shard_coordinator._support.user_code.callbacks import THREAD_NAME, CallbackThread
+from shard_coordinator._support.user_code.callbacks import CallbackThread
 from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 
 
@@ -18,6 +18,11 @@ from shard_coordinator._support.user_code.reused_threads import ReusedThreads
 def threads():
     with contextlib.closing(ReusedThreads(waits_if_cancelled=True)) as made:
         yield made
+
+
+async def until_all_are_idle(threads):
+    while len(threads._idle) < len(threads._threads):  # noqa: ASYNC110
+        await asyncio.sleep(0.001)
 
 
 async def test_functions_that_block_run_beside_each_other(threads):
@@ -60,16 +65,14 @@ async def test_each_function_runs_once_and_gives_its_own_result(threads, closes)
 
 async def test_calls_in_turn_keep_one_thread_and_so_its_connection(threads):
     await asyncio.gather(*(threads.run(int) for _ in range(5)))
-    while any(thread.name == THREAD_NAME for thread in threading.enumerate()):  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
+    await until_all_are_idle(threads)
     assert len({await threads.run(threading.get_ident) for _ in range(200)}) == 1
 
 
 async def test_a_function_that_blocks_gets_all_waiting_calls_a_thread_at_once(threads, monkeypatch):
     meet = partial(threading.Barrier(12).wait, 20)
     await asyncio.gather(*(threads.run(meet) for _ in range(12)))
-    while any(thread.name == THREAD_NAME for thread in threading.enumerate()):  # noqa: ASYNC110
-        await asyncio.sleep(0.001)
+    await until_all_are_idle(threads)
     post, posted, has_begun = CallbackThread.post, queue.SimpleQueue(), threading.Semaphore(0)
     may_end = threading.Event()
 
