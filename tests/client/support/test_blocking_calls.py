@@ -41,6 +41,11 @@ def in_thread(function, *args):
     return future
 
 
+def result_of(future):
+    assert concurrent.futures.wait([future], 20).done, "its thread hangs"
+    return future.result()
+
+
 def test_each_thread_gets_its_own_outcome_from_its_own_context(loop):
     calls = BlockingCalls(loop)
 
@@ -59,7 +64,7 @@ def test_each_thread_gets_its_own_outcome_from_its_own_context(loop):
                 yield -error.args[0]
 
     results = [in_thread(list, call(first)) for first in range(0, 1600, 100)]
-    found = [number for result in results for number in result.result(60)]
+    found = [number for result in results for number in result_of(result)]
     assert found == [-number if number % 2 else number for number in range(1600)]
 
 
@@ -85,7 +90,7 @@ def test_a_call_follows_the_callbacks_that_its_thread_has_scheduled(loop):
 def test_a_signal_handler_can_call_while_its_thread_wakes_the_loop(loop):
     calls, results = BlockingCalls(loop), []
     loop.before_wake_up = lambda: results.append(calls.run(asyncio.sleep(0, "inner")))
-    results.append(in_thread(calls.run, asyncio.sleep(0, "outer")).result(20))
+    results.append(result_of(in_thread(calls.run, asyncio.sleep(0, "outer"))))
     assert results == ["inner", "outer"]
 
 
@@ -102,7 +107,7 @@ def test_an_interruption_before_the_wake_up_cancels_its_call_and_holds_no_other(
     loop.before_wake_up = interrupt
     with pytest.raises(KeyboardInterrupt):
         calls.run(asyncio.sleep(600))
-    assert in_thread(calls.run, other_tasks()).result(20) == set()
+    assert result_of(in_thread(calls.run, other_tasks())) == set()
 
 
 def test_a_cancelled_coroutine_raises_an_ordinary_exception(loop):
