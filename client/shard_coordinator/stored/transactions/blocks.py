@@ -213,6 +213,8 @@ class Block:
     async def _apply_and_save(self, draft: Draft, notes: Sequence[Note] = ()) -> None:
         entry, use = self.entry, self._use
         self._apply(draft)
+        self._copy = None
+        del draft  # or the garbage collector would keep reading it during the save
         if notes:
             entry.with_notes().add(notes)
         if self.on_applied is not None:

@@ -17,7 +17,7 @@ import types
 from collections import OrderedDict, defaultdict, deque
 from collections.abc import Iterable, Iterator
 from itertools import chain, repeat, starmap
-from operator import call, eq, is_, le, setitem
+from operator import call, eq, iadd, is_, le, setitem
 from typing import Any, Final
 
 import msgspec
@@ -35,6 +35,11 @@ flatten: Final = chain.from_iterable
 def run(steps: Iterable[Any]) -> None:
     """Consume a lazy iterator."""
     deque(steps, maxlen=0)
+
+
+def _joined(columns: Iterable[Iterable[Any]]) -> list[Any]:
+    """`+=` reads a list, a dict or its values without an iterator, which is faster."""
+    return functools.reduce(iadd, columns, [])
 
 
 def _calls(*calls: tuple[Any, ...]) -> Lazy:
@@ -84,7 +89,7 @@ class Items(Shape):
         """See `Shape`."""
         is_exact = type(parts[0]) is self._base  # the built-in functions are then faster
         sizes = [*map(len if is_exact else self._base.__len__, parts)]
-        return sizes, [], [*flatten(parts if is_exact else map(self._base.__iter__, parts))]
+        return sizes, [], _joined(parts if is_exact else map(self._base.__iter__, parts))
 
     def fields(self, part: Any) -> list[Any]:
         """See `Shape`."""
@@ -164,12 +169,12 @@ class Entries(Named):
         """See `Shape`."""
         is_exact = type(parts[0]) is self._base
         sizes = [*map(len if is_exact else dict.__len__, parts)]
-        names = [*flatten(parts if is_exact else map(self._base.__iter__, parts))]
-        return sizes, names, [*flatten(map(self._base.values, parts))]
+        names = _joined(parts if is_exact else map(self._base.__iter__, parts))
+        return sizes, names, _joined(map(self._base.values, parts))
 
     def children(self, parts: list[Any]) -> list[Any]:
         """See `Shape`."""
-        return [*flatten(map(self._base.values, parts))]
+        return _joined(map(self._base.values, parts))
 
     def fields(self, part: Any) -> dict[Any, Any]:
         """See `Shape`."""
@@ -280,11 +285,11 @@ class Attributes(Named):
     def read(self, parts: list[Any]) -> Columns:
         """See `Shape`."""
         views = self._views(parts)
-        return [*map(len, views)], [*flatten(views)], [*flatten(map(dict.values, views))]
+        return [*map(len, views)], _joined(views), _joined(map(dict.values, views))
 
     def children(self, parts: list[Any]) -> list[Any]:
         """See `Shape`."""
-        return [*flatten(map(dict.values, self._views(parts)))]
+        return _joined(map(dict.values, self._views(parts)))
 
     def fields(self, part: Any) -> dict[Any, Any]:
         """See `Shape`."""
