@@ -32,9 +32,25 @@ class UnstartedShards:
 
     def __init__(self) -> None:
         self._reports: dict[str, _Report] = {}
+        self._returned: set[str] = set()
+        """The shards whose epoch is from a withdrawn move."""
 
     def __contains__(self, executor: object) -> bool:
         return executor in self._reports
+
+    def before_change(self, key: str, before: Shard | None, after: Shard | None) -> None:
+        """Note a withdrawn move; called by `NamespaceState.commit`.
+
+        Its shard runs on under a new epoch, without a start. If that counted as a start that has
+        worked, a shard whose start fails in the same outage would be blamed, and parked.
+        """
+        if before is None or after is None:
+            self._returned.discard(key)
+        elif after.epoch != before.epoch:
+            if after.executor == before.executor and before.state is ShardState.RELEASING:
+                self._returned.add(key)
+            else:
+                self._returned.discard(key)
 
     def record(self, namespace: NamespaceState, heartbeat: Heartbeat) -> None:
         """Compare a heartbeat's shard list, if it has one, with the executor's assignments."""
@@ -51,7 +67,8 @@ class UnstartedShards:
         for key, epoch in owned.items():
             held = listed.get(key)
             if held is not None and held.epoch == epoch and key not in heartbeat.starting:
-                started_epochs.append(epoch)
+                if key not in self._returned:
+                    started_epochs.append(epoch)
                 continue
             start = None if before is None else before.starts.get(key)
             if start is None or start.epoch != epoch:

@@ -2,9 +2,11 @@
 
 import pytest
 
+from coordinator.core.commands import AbortHandoffs
 from coordinator.core.failures.health.exclusions import Fault
 from coordinator.core.failures.health.retries import MEMORY_S, PROOF_S
 from coordinator.core.model.policy import BalancerMode
+from coordinator.core.model.types import Claim
 from tests.core import command_builders as cmd
 from tests.core.builders import balancer_policy
 from tests.core.controller_world import World
@@ -39,3 +41,25 @@ def test_an_outage_that_ends_between_two_attempts_is_not_the_first_executors_fau
     move(world, of_e1[:2], "e2", fails=True)
     world.run_for(PROOF_S + 5)
     assert ("e2" in world.soft_state.exclusions.active(Fault.FAILURES)) == is_e2_blamed
+
+
+@pytest.mark.parametrize("is_withdrawn", [False, True])
+def test_a_withdrawn_move_does_not_show_that_starts_work(is_withdrawn):
+    """Its shard gets a new epoch without a start, so this happens in an outage too."""
+    policy = balancer_policy(mode=BalancerMode.OFF)
+    world = World(executors=2, shards=12, policy=policy).run_until_settled()
+    world.run_for(seconds=30)
+    failing, other, *_ = sorted(world.namespace.owned("e1"))
+    for executor in world.executors.values():
+        executor.fails_to_start = {failing}
+    world.apply_command(cmd.move_shard(failing, target="e2"))
+    world.run_for(seconds=2)
+    world.executors["e1"].working = {other} if is_withdrawn else set()
+    world.apply_command(cmd.move_shard(other, target="e2"))
+    world.run_for(seconds=1)
+    if is_withdrawn:
+        claim = Claim(other, world.namespace.shards[other].epoch)
+        world.apply_command(AbortHandoffs(namespace=cmd.NS, claims=(claim,), at_ms=world.wall_ms))
+        assert world.namespace.shards[other].epoch > claim.epoch
+    world.run_for(seconds=60)
+    assert world.soft_state.failures.is_blamed(world.namespace.shards[failing]) != is_withdrawn
