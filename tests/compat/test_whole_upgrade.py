@@ -1,19 +1,24 @@
-"""A web service of the last release is upgraded under writes: first its nodes, then its workers.
+"""A service of the last release is upgraded under web writes and calls.
 
-All are processes. A writer for each key sends its increments through the workers in turn, as a load
+First its nodes are upgraded, then its workers, and then the workers are rolled back. All are
+processes. A writer for each key sends its increments through the workers in turn, as a load
 balancer would, and checks that each answer is the one before plus one.
 """
 
 import asyncio
 import contextlib
 import itertools
+import json
+import signal
 import sys
 from collections import Counter, defaultdict
 
 import aiohttp
+import psycopg
 import pytest
 
-from shard_coordinator import Operator
+from coordinator.core.model.formats import KEPT_WAKES_FORMAT
+from shard_coordinator import Executor, Operator, Router
 from tests.compat.released_programs import released_node_program, script_command
 from tests.compat.sql_script import database_login, empty_database
 from tests.ports import free_port
@@ -22,13 +27,13 @@ from tests.waiting import until
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
-KEYS = [f"key-{number}" for number in range(24)]
+NAMESPACES = ("web", "calls")
+KEYS = [(namespace, f"key-{number}") for namespace in NAMESPACES for number in range(12)]
 # Without balancing, only a fault or a worker's exit can stop a shard.
-SETTINGS = """
-[namespaces.web]
-kind = "open"
-policy = { balancer = { mode = "off" } }
-"""
+SETTINGS = "".join(
+    f'[namespaces.{name}]\nkind = "open"\npolicy = {{ balancer = {{ mode = "off" }} }}\n'
+    for name in NAMESPACES
+)
 WORKER = "released_counting_worker"
 
 
@@ -41,22 +46,23 @@ class Writers:
         self.runs = defaultdict(set)
         """By key, the starts of its shard that have answered."""
         self.paths = set()
-        """Pairs of the worker that received a request, and the one that ran it."""
+        """The namespace, the release that received a request, and the one that ran it."""
         self.may_end = asyncio.Event()
         self._http = http
 
     async def write(self, key):
+        namespace, name = key
         for turn in itertools.count():
             if self.may_end.is_set():
                 return
             via, url = list(self.urls.items())[turn % len(self.urls)]
-            async with self._http.post(f"{url}/k/{key}") as response:
+            async with self._http.post(f"{url}/{namespace}/{name}") as response:
                 assert response.status == 200, await response.text()
                 answer = await response.json()
             self.counts[key] += 1
-            assert (answer["key"], answer["count"]) == (key, self.counts[key])
+            assert (answer["key"], answer["count"]) == (name, self.counts[key])
             self.runs[key].add(answer["run"])
-            self.paths.add((via, answer["worker"]))
+            self.paths.add((namespace, via[:3], answer["worker"][:3]))
             await asyncio.sleep(0.1)
 
     async def wait_for_more(self):
@@ -83,6 +89,22 @@ async def nodes(tmp_path, processes, release_dir):
         yield started
 
 
+async def begin_new_format(operator, urls):
+    """Let a key of another service end as idle, which needs that format."""
+
+    async def has_begun():
+        return (await operator.cluster()).format >= KEPT_WAKES_FORMAT
+
+    await operator.create_namespace("other", kind="open", policy={"initial_hold_s": 0.0})
+    callbacks = dict.fromkeys(("on_start", "on_stop"), lambda _shard: None)
+    async with (
+        Executor(urls, namespace="other", idle_timeout_s=1, **callbacks),
+        Router(urls, namespace="other") as router,
+    ):
+        await router.lookup("key", timeout_s=90)
+        await until(has_begun, within_s=90)
+
+
 async def test_no_shard_stops_with_the_nodes_and_no_answered_change_is_lost_with_the_workers(
     store_url, processes, nodes: NodeProcesses, release_dir
 ):
@@ -101,7 +123,7 @@ async def test_no_shard_stops_with_the_nodes_and_no_answered_change_is_lost_with
 
     async def start(name):
         port = free_port()
-        arguments = [name, str(port), store_url, "web", *nodes.urls]
+        arguments = [name, str(port), store_url, *nodes.urls]
         await processes.start(name, [*commands[name[:3]], *arguments])
         await until(lambda: is_listening(port), within_s=60)
         writers.urls[name] = f"http://127.0.0.1:{port}"
@@ -109,8 +131,17 @@ async def test_no_shard_stops_with_the_nodes_and_no_answered_change_is_lost_with
     async def end(name):
         del writers.urls[name]
         await writers.wait_for_more()  # the requests that it has received are answered
-        await processes.terminate(name)
+        processes.send_signal(name, signal.SIGTERM)
+        await asyncio.wait_for(processes.running[name].wait(), 90)
         await writers.wait_for_more()
+
+    async def replace_workers(*pairs):
+        writers.paths.clear()
+        for name, successor in pairs:
+            await start(successor)
+            await end(name)
+        for namespace in NAMESPACES:
+            assert {(namespace, "old", "new"), (namespace, "new", "old")} <= writers.paths
 
     async with aiohttp.ClientSession() as http, Operator(nodes.urls) as operator:
         writers = Writers(http)
@@ -125,15 +156,17 @@ async def test_no_shard_stops_with_the_nodes_and_no_answered_change_is_lost_with
                 await nodes.restart_as(name, COMPACTING_SERVER)
                 await nodes.make_leader(operator, name)
                 await writers.wait_for_more()
+            await begin_new_format(operator, nodes.urls)
             await asyncio.sleep(11)  # longer than a lease, so upgraded nodes have renewed each
             await writers.wait_for_more()
             assert {len(runs) for runs in writers.runs.values()} == {1}
 
-            await start("new-1")
-            await end("old-1")
-            await start("new-2")
-            await end("old-2")
-            await end("new-1")  # so that the last values come from the database
+            await replace_workers(("old-1", "new-1"), ("old-2", "new-2"))
+            await replace_workers(("new-1", "old-3"), ("new-2", "old-4"))
             writers.may_end.set()
         await until(nodes.replicas_are_equal)
-    assert {("old-2", "new-1"), ("new-1", "old-2")} <= writers.paths
+    for name in writers.urls:  # so an answered change is in the database already, or lost
+        await processes.kill(name)
+    with psycopg.connect(store_url) as database:
+        rows = database.execute("SELECT namespace, state_key, value FROM shard_state").fetchall()
+    assert {tuple(key): json.loads(text)["count"] for *key, text in rows} == writers.counts
