@@ -47,7 +47,7 @@ setup-extras: setup ## also install the solver and the fuzzers, whose tests are 
 
 $(BIN)/shard-coordinator: | $(BIN)/python
 	@echo "Installing the server and shardctl into $(VENV)" >&2
-	@$(INSTALL) '.[server,cli]'
+	@$(INSTALL) '.[server,cli,calls]'
 
 demo: $(BIN)/shard-coordinator ## run three nodes and eight executors through balancing, a scale-out, a drain and crashes (ARGS="--seconds N --json")
 	@$(KEEP_EDITABLE)

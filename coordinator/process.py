@@ -2,6 +2,9 @@
 
 SIGTERM and SIGINT transfer leadership and stop the node. SIGHUP reloads log settings, tokens and
 certificates.
+
+The watchdog and the liveness probe check only local progress, so that a partition does not restart
+every node.
 """
 
 import asyncio

@@ -32,7 +32,7 @@ def section_to_try(page, heading="Try it"):
 
 @pytest.mark.long
 @pytest.mark.timeout(300)
-async def test_the_readme_moves_a_tenant_looks_it_up_and_drains_its_host(tmp_path_factory):
+async def test_the_readme_calls_a_tenant_before_and_after_a_drain(tmp_path_factory):
     folder = tmp_path_factory.mktemp("r")  # curl needs a short path to the socket
     write_examples("README.md", folder)
     try:
@@ -40,7 +40,6 @@ async def test_the_readme_moves_a_tenant_looks_it_up_and_drains_its_host(tmp_pat
             for command, output in transcripts(section_to_try("README.md")):
                 await shell.run(command, output)
             assert "Traceback" not in "".join(shell.lines())
-            assert shell.lines().count("a runs acme") == 2
     finally:
         for pid_file in folder.glob("*/pid"):
             os.kill(int(pid_file.read_text()), signal.SIGINT)
@@ -159,7 +158,7 @@ def test_a_first_run_installs_no_development_packages(tmp_path, target):
     commands = subprocess.check_output(
         ["/usr/bin/env", "make", "--dry-run", target], cwd=tmp_path, text=True
     )
-    assert re.findall(r"pip install .* '(.*)'", commands) == [".[server,cli]"]
+    assert re.findall(r"pip install .* '(.*)'", commands) == [".[server,cli,calls]"]
 
 
 def test_every_make_target_that_the_readme_names_exists():
@@ -182,3 +181,5 @@ def test_every_command_of_the_installation_page_covers_the_first_example():
     commands = re.findall(r"(?m)^(?:pip install|uv add|uv tool install) .*", page)
     assert commands
     assert [command for command in commands if "server" not in command] == []
+    for_projects = [command for command in commands if not command.startswith("uv tool")]
+    assert [command for command in for_projects if "calls" not in command] == []

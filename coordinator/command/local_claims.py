@@ -2,6 +2,9 @@
 
 Two services with private temporary folders cannot see each other's files. On Linux they still share
 the names of abstract sockets, so a node claims a namespace by binding such a name.
+
+A node that lost such a name while it was down evicts its executors, so both nodes can act for at
+most one lease.
 """
 
 import contextlib

@@ -6,6 +6,14 @@ later never see the old id.
 
 Replacement members start empty and would stay quarantined forever. The `sole` journal note lets the
 survivor adopt them (see `patches.quarantine`).
+
+Adopted members vote only for the survivor until they have caught up. If one is lost before the
+first admission, the operator must force again.
+
+One transaction records the conversion, so it can be repeated after a crash. A wrong id changes
+nothing, and neither does a flag that is left in a unit file. Members of the old cluster are
+rejected by id, and exit once a majority rejects them. If they were not lost after all, two clusters
+exist, and the shards' epochs show which is newer.
 """
 
 import random

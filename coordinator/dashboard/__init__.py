@@ -1,4 +1,14 @@
-"""Loads the dashboard's static files from the package. See docs/design/scaling.md."""
+"""Loads the dashboard's static files from the package. See docs/design/scaling.md.
+
+- Every view is drawn from a *reading*: a response with its subject and its time. Data is dimmed
+  once it is 10 s old, or its node has no leader.
+- The page only reads, and keeps its token in memory. Names are rendered as text, and the Content
+  Security Policy (CSP) forbids parsing strings as markup.
+- CORS and the CSP allow only the nodes' `advertised_url` values, so at any other URL the page uses
+  one node. A CSP cannot name IPv6 addresses.
+- Colour is backed by patterns or words, and the chart and map work by keyboard. `make browser`
+  checks the page in Chromium with axe-core.
+"""
 
 from dataclasses import dataclass
 from functools import cache

@@ -1,4 +1,7 @@
-"""Logging to stderr: one line per event, rate-limited, with secrets removed."""
+"""Logging to stderr: one line per event, rate-limited, with secrets removed.
+
+Fields come from the message template, so a client's values cannot forge a field or a line.
+"""
 
 import logging
 import os

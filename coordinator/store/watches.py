@@ -1,6 +1,9 @@
 """Wakes long polls when the state that they watch has changed.
 
 Waiters are woken in batches and read the state themselves. Callers limit the number of waiters.
+
+Revisions are compared after each batch of entries, so a missed wake-up delays an executor by at
+most one poll.
 """
 
 import asyncio

@@ -87,10 +87,11 @@ nav:
       - docs/workers/serving.md
       - docs/workers/streams.md
       - docs/workers/tracing.md
-      - docs/workers/transport.md
       - docs/workers/state.md
       - docs/workers/once.md
+      - docs/workers/services.md
       - docs/workers/wakes.md
+      - docs/workers/transport.md
       - docs/workers/load.md
       - docs/workers/running-work.md
       - docs/workers/frameworks.md

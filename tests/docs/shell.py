@@ -30,7 +30,6 @@ VOLATILE = (
     (r"(?<= )0\.\d+(?= )", "LOAD"),
     # On a busy machine, any of the examples' tenants may move.
     (r"^(\w runs) (acme|globex|hooli|initech)", r"\1 TENANT"),
-    (r"^.*(\w stops) \w+ after \d+ ticks", r"\1 TENANT"),
     (r"\s+", " "),
 )
 

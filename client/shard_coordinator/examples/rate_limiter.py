@@ -15,15 +15,8 @@ from typing import Final
 
 from aiohttp import web
 
-from shard_coordinator import Executor, Operator, Router, Shard, shard_for
-from shard_coordinator.examples.frontend import (
-    FINISH_TIMEOUT_S,
-    Arguments,
-    Frontend,
-    main,
-    serving,
-    until_signalled,
-)
+from shard_coordinator import Executor, Method, Operator, Router, Shard, Unavailable, shard_for
+from shard_coordinator.examples.frontend import Arguments, main, serving, until_signalled
 
 NAMESPACE: Final = "limits"
 SHARDS: Final = 64
@@ -32,70 +25,53 @@ PER_S: Final = 1.0
 CALLERS_MAX: Final = 100_000
 """Buckets per shard. The least recently used ones are evicted."""
 
+take: Final = Method[str, float | None]("take")
 
-class Buckets:
-    """The token buckets of this process's shards."""
-
-    def __init__(self) -> None:
-        self._by_shard: dict[str, OrderedDict[str, tuple[float, float]]] = {}
-
-    async def run(self, shard: Shard) -> AsyncGenerator[None]:
-        """Keep a shard's buckets while this process owns it."""
-        self._by_shard[shard.key] = OrderedDict()
-        yield
-        del self._by_shard[shard.key]
-
-    def take(self, shard: Shard, caller: str, now: float) -> float | None:
-        """Take a token and return how many remain, or None if the bucket is empty."""
-        shard.add_load()  # rejected requests are load too
-        buckets = self._by_shard[shard.key]
-        tokens, at = buckets.pop(caller, (BURST, now))
-        tokens = min(BURST, tokens + (now - at) * PER_S)
-        is_allowed = tokens >= 1.0
-        buckets[caller] = (tokens - 1.0 if is_allowed else tokens, now)
-        if len(buckets) > CALLERS_MAX:
-            buckets.popitem(last=False)
-        return tokens - 1.0 if is_allowed else None
+type Buckets = OrderedDict[str, tuple[float, float]]
+"""Each caller's tokens, and the time at which it had them."""
 
 
-class Limiter:
-    """One process of the limiter."""
+async def open_buckets(_shard: Shard) -> AsyncGenerator[Buckets]:
+    """Keep a shard's buckets while this process owns it."""
+    yield OrderedDict()
 
-    def __init__(self, name: str) -> None:
-        self._frontend: Final = Frontend(name)
-        self._buckets: Final = Buckets()
 
-    async def take(self, request: web.Request) -> web.Response:
-        """POST /take/CALLER."""
+async def on_take(shard: Shard, caller: str, state: Buckets) -> float | None:
+    """Take a token and return how many remain, or None if the bucket is empty."""
+    shard.add_load()  # rejected requests are load too
+    now = time.monotonic()
+    tokens, at = state.pop(caller, (BURST, now))
+    tokens = min(BURST, tokens + (now - at) * PER_S)
+    is_allowed = tokens >= 1.0
+    state[caller] = (tokens - 1.0 if is_allowed else tokens, now)
+    if len(state) > CALLERS_MAX:
+        state.popitem(last=False)
+    return tokens - 1.0 if is_allowed else None
+
+
+async def run(options: Arguments) -> None:
+    """Serve until SIGTERM or SIGINT."""
+
+    async def post(request: web.Request) -> web.Response:
         caller = request.match_info["caller"]
+        key = shard_for(caller, SHARDS)
+        try:
+            left = await router.ask(key, take, caller)
+        except Unavailable as error:
+            return web.Response(status=503, text=str(error), headers={"Retry-After": "1"})
+        return web.json_response({"shard": key, "left": left}, status=429 if left is None else 200)
 
-        async def here(shard: Shard) -> web.Response:
-            left = self._buckets.take(shard, caller, time.monotonic())
-            status = 429 if left is None else 200
-            return web.json_response({"shard": shard.key, "left": left}, status=status)
-
-        return await self._frontend.serve(request, shard_for(caller, SHARDS), here)
-
-    async def run(self, options: Arguments) -> None:
-        """Serve until SIGTERM or SIGINT."""
-        async with Operator(options.endpoints) as operator:
-            await operator.create_namespace(NAMESPACE, kind="fixed", shard_count=SHARDS)
-        app = web.Application()
-        app.router.add_post("/take/{caller}", self.take)
-        async with serving(app, options.port) as address:
-            executor = Executor(
-                options.endpoints,
-                namespace=NAMESPACE,
-                name=options.name,
-                address=address,
-                finish_timeout_s=FINISH_TIMEOUT_S,
-            )
-            executor.shard(self._buckets.run)
-            async with self._frontend.open(
-                executor, Router(options.endpoints, namespace=NAMESPACE), address
-            ):
-                await until_signalled(executor, address)
+    endpoints = options.endpoints
+    async with Operator(endpoints) as operator:
+        await operator.create_namespace(NAMESPACE, kind="fixed", shard_count=SHARDS)
+    router = Router(endpoints, namespace=NAMESPACE)
+    executor = Executor(endpoints, namespace=NAMESPACE, name=options.name, state=open_buckets)
+    executor.serve(take)(on_take)
+    app = web.Application()
+    app.router.add_post("/take/{caller}", post)
+    async with router, serving(app, options.port) as address, executor:
+        await until_signalled(executor, address)
 
 
 if __name__ == "__main__":
-    main(lambda options: Limiter(options.name).run(options), __doc__)
+    main(run, __doc__)

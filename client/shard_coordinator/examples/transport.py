@@ -1,4 +1,4 @@
-"""A program's own transport: HTTP between routers and owners. The other examples share it.
+"""A program's own transport: HTTP between routers and owners.
 
 "Write a transport" in docs/workers/transport.md shows the code below, and explains it.
 """

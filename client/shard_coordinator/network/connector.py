@@ -1,4 +1,4 @@
-"""The pool of connections to the nodes. See "Failover" in docs/design/client.md.
+"""The pool of connections to the nodes.
 
 A TLS handshake costs a node more than a heartbeat, so a failover must cause few of them:
 

@@ -79,6 +79,11 @@ class LoadedTls(NamedTuple):
 class TlsFiles:
     """PEM files for a client's `tls` option. The client reloads them when they change.
 
+    With `ca_file`, a client trusts only that file, even if a library such as gevent or `truststore`
+    has replaced `ssl.SSLContext`. A context that you pass instead decides by itself, and one from
+    `truststore` adds the system's CAs. If a library makes aiohttp use another context, nothing is
+    sent, and the error says so.
+
     Args:
         ca_file: The CAs of the nodes' certificates. The default is the system's CAs.
         certificate: A client certificate, followed by any intermediate CAs.

@@ -8,6 +8,10 @@ A key that was looked up or rejected probably has a shard that is still starting
 only a few shards at a time, and would reject most of a full batch of them. So those keys go in
 small batches. A longer wait in the receiver would run into the sender's timeouts, and an unknown
 outcome is worse than a rejection.
+
+The deadline cancels no batch, because that would turn a rejection or a delivery into an unknown
+outcome. Each batch has a timeout of its own. The receiver waits briefly for a shard that it has not
+heard of, because the sender of a new key usually learns the owner first.
 """
 
 import asyncio

@@ -1,4 +1,12 @@
-"""Long polls, with a limit on their number and jittered timeouts."""
+"""Long polls, with a limit on their number and jittered timeouts.
+
+A commit wakes only the polls that it concerns, in batches. All large responses share one time
+budget, for which heartbeats do not wait.
+
+Every router gets every change, so new and ended shards are combined while they arrive quickly.
+Moves and failovers are never delayed, because they would misdirect requests. A poll may end early
+but never late, because clients derive their timeouts from its wait.
+"""
 
 import asyncio
 import random

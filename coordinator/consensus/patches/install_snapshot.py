@@ -4,6 +4,10 @@ A follower reads a large snapshot in slices. Meanwhile it accepts no entries and
 with a keepalive. Without a reply, a leader with one live follower would step down; with the normal
 mismatch reply, it would resend the snapshot. The first append after the last slice triggers the
 installation.
+
+A received snapshot commits nothing until it is installed, in the same transaction as the new log.
+If its entries are already in the log, it only advances the commit index. Installing it would drop
+later entries, which may have been acknowledged.
 """
 
 from collections.abc import Mapping

@@ -15,6 +15,8 @@ A missing WAL need not be a loss, because SQLite removes it after a checkpoint. 
 clean stop and without a WAL therefore opens if it has reached the file's record. 0.5.0 never synced
 the file, so its record must match exactly. Earlier releases update neither record, and a trigger
 empties the table when they open the journal. Their journals are refused without a WAL.
+
+Syncing the file after each transaction would double the time of a write.
 """
 
 import contextlib

@@ -4,6 +4,9 @@ Most heartbeats do not wake the controller, so this is how long their reports ca
 controller knows the common deadlines, such as the ends of leases and of operator actions. The many
 timers of failures and placement are only checked in each turn, so a namespace keeps frequent turns
 while any of them may be running.
+
+A turn comes every second for up to 200 namespaces, and less often for quiet ones among more, or
+without executors.
 """
 
 from typing import Final

@@ -4,6 +4,10 @@ Total load divided by the mark is only a lower bound: shards are indivisible, an
 accepts small gaps. Each fleet size is therefore tested by planning the moves that would follow.
 
 Before a leader's first pass, its advice is only that lower bound.
+
+Above 5,000 shards, the size is estimated from totals. That can be too low if single shards fill
+much of an executor's memory. While a shard waits for room, it is therefore at least one more than
+the present fleet.
 """
 
 from collections.abc import Iterable, Iterator, Sequence

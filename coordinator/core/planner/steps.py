@@ -5,6 +5,11 @@ the decrease of the potential, and its *score* is gain divided by cost. A step i
 executors end strictly between their previous utilisations, so it creates no new extreme.
 
 The cost depends only on the number of moves and on their load, even if some shards start slowly.
+
+The maximum would be a worse measure than squares. One huge shard can fix it while the other
+executors can still improve, and it does not notice an empty executor. Every step improves the
+balance by itself, so a budget can cut a plan off anywhere. Noise around a single threshold would
+cause constant moves, so tuning starts at `start_gap`, and continues down to `stop_gap`.
 """
 
 from bisect import bisect_left

@@ -11,6 +11,10 @@ all. Two other executors exchange shards only to make room for a heavy shard of 
 No move raises the utilisation of the hottest executor.
 
 An executor at a ceiling counts as closed, or it would look underused for ever.
+
+The focus has only the executors that caused the rebalance. A large fleet nearly always has a new or
+hot one, and would otherwise never rest. The level comes from the best possible placement, because
+by the mean, a fleet with one huge shard would always look uneven.
 """
 
 from bisect import bisect_left, bisect_right

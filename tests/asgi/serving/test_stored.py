@@ -8,7 +8,7 @@ import sqlite3
 import pytest
 from fastapi import HTTPException
 
-from shard_coordinator import SqlStore, Stored, Switchboard, shard_for
+from shard_coordinator import SqlStore, Stored, shard_for
 from shard_coordinator.asgi import Reject, ShardMiddleware, forwarding
 from shard_coordinator.testing import LocalCluster
 from tests.asgi.examples import write_examples
@@ -299,7 +299,7 @@ async def test_the_manuals_accounts(example, monkeypatch):
     async with LocalCluster(namespace="accounts", shard_count=256) as cluster:
         monkeypatch.setenv("SHARDCTL_ENDPOINTS", cluster.url)
         names = example("accounts.py")
-        async with names["executor"] as executor, cluster.router() as router:
-            switchboard = Switchboard(executor, router)
-            assert [await names["deposit"](switchboard, "ann", 5) for _ in range(2)] == [5, 10]
+        async with names["executor"], cluster.router() as router:
+            call = shard_for("ann", 256), names["deposit"], ("ann", 5)
+            assert [await router.ask(*call) for _ in range(2)] == [5, 10]
     assert query("balances.db", "SELECT state_key, value FROM shard_state") == [("ann", "10")]

@@ -1,13 +1,11 @@
-"""Runs the manual's transport, and the examples that use it, through faults on real sockets.
+"""Runs the transport that the manual recommends through faults on real sockets.
 
 `LocalCluster` is an in-process coordinator on virtual time.
 """
 
 import contextlib
 import json
-import re
 from functools import partial
-from pathlib import Path
 
 import pytest
 from aiohttp import web
@@ -16,12 +14,11 @@ from aiohttp.test_utils import TestServer
 from coordinator.demo.ports import free_ports
 from shard_coordinator import Misdirected, OutcomeUnknown
 from shard_coordinator.examples import transport
-from shard_coordinator.examples.frontend import Frontend, serving
+from shard_coordinator.examples.frontend import serving
 from shard_coordinator.testing import LocalCluster, freeze
 from tests.client.callback_log import noop
 from tests.faulty_servers import dying_server, silent_address
 
-GUIDE = Path(__file__).parents[3] / "docs/workers/transport.md"
 CALLBACKS = {"on_start": noop, "on_stop": noop}
 
 
@@ -39,7 +36,8 @@ async def owner(cluster, name, port=0):
 
     app = web.Application()
     app.router.add_post("/batch", on_batch)
-    async with serving(app, port) as address:
+    async with serving(app, port) as host_and_port:
+        address = transport.unique_address(host_and_port)
         executor = cluster.executor(name, address=address, **CALLBACKS)
         async with executor:
             yield handled
@@ -59,11 +57,6 @@ async def killed_owner(cluster, host_and_port, key):
         await cluster.declare(key)
         await cluster.kill("a")
         yield
-
-
-def test_the_manual_shows_this_transport():
-    shown = re.search(r"```python transport\n(.*?)```", GUIDE.read_text(), re.DOTALL)[1]
-    assert shown == Path(transport.__file__).read_text().partition('"""\n\n')[2]
 
 
 async def test_a_batch_for_a_lost_machine_reaches_the_next_owner():
@@ -126,26 +119,3 @@ async def test_a_response_that_is_no_receipt_is_unknown(status, body):
         router = freeze({"x": "a"}, addresses={"a": f"{server.host}:{server.port}"})
         result = await router.call_many({"x": 1}, partial(transport.post_batch, http))
     assert result.unknown.keys() == {"x"}
-
-
-async def test_a_front_end_rejects_what_was_forwarded_to_an_earlier_process_on_its_port():
-    async def here(_shard):
-        return web.Response(text="served")
-
-    async def on_request(request):
-        return await frontend.serve(request, "x", here)
-
-    frontend, app = Frontend("a"), web.Application()
-    app.router.add_post("/", on_request)
-    async with (
-        LocalCluster() as cluster,
-        serving(app, 0) as address,
-        frontend.open(
-            cluster.executor("a", address=address, **CALLBACKS), cluster.router(), address
-        ),
-        transport.open_session() as http,
-    ):
-        await cluster.declare("x")
-        assert await transport.send(http, address, "/") == (200, b"served")
-        with pytest.raises(Misdirected, match="another process"):
-            await transport.send(http, transport.unique_address(address.partition("@")[2]), "/")

@@ -69,17 +69,12 @@ def test_every_code_block_is_tested():
     assert PAGE.count("```") == 2 * (len(PYTHON_BLOCKS) + len(SHELL_BLOCKS))
     # tests/docs/test_adoption.py runs these.
     elsewhere = {"placement", "worker", "move-back", "check-back", "unpin", "clean-up"}
-    elsewhere |= {"lists", "poll", "switchboard"}  # in tests/docs/matching/
-    elsewhere |= {"transport"}  # in tests/client/examples/test_transport.py
+    elsewhere |= {"outbox", "server"}  # in tests/docs/copied/
     elsewhere |= {"health"}  # in tests/client/executor/session/test_health_example.py
     assert set(PYTHON_BLOCKS) - elsewhere == {
         "task",
-        "loading",
         "thread",
         "cursor",
-        "outbox",
-        "signal",
-        "executor",
         "router",
         "batch",
         "methods",
@@ -99,7 +94,6 @@ class FakeJobQueue:
     def __init__(self, job_count):
         self.job_count = job_count
         self.epochs = []
-        self.is_closed = False
 
     async def take(self, _key, timeout_s):
         await asyncio.sleep(timeout_s)
@@ -112,34 +106,6 @@ class FakeJobQueue:
 
     async def _do_job(self, epoch):
         self.epochs.append(epoch)
-
-    async def close(self):
-        self.is_closed = True
-
-
-async def test_the_executor_example_runs_its_shards_and_leaves_on_a_signal():
-    acme, beta = FakeJobQueue(job_count=2), FakeJobQueue(job_count=1)
-    opened_keys = []
-
-    async def open_queue(key):
-        opened_keys.append(key)
-        return {"acme": acme, "beta": beta}[key]
-
-    # The block's `run_jobs` runs an executor, which does the jobs in the queue of each shard.
-    run_jobs = run_block("executor", open_queue=open_queue)["run_jobs"]
-    async with LocalCluster(namespace="jobs") as cluster:
-        running = asyncio.create_task(run_jobs(cluster.endpoints, "a", "a:80"))
-        await cluster.settle()
-        await cluster.declare("acme", "beta")
-        await cluster.until(lambda: len(acme.epochs) == 2 and len(beta.epochs) == 1)
-        # The jobs got real epochs, which derive from the clock and are therefore large.
-        assert all(epoch > 1 << 40 for epoch in acme.epochs + beta.epochs)
-        os.kill(os.getpid(), signal.SIGTERM)
-        await running
-        assert sorted(opened_keys) == ["acme", "beta"]
-        assert acme.is_closed
-        assert beta.is_closed
-        assert cluster.owners() == {}
 
 
 async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
@@ -156,23 +122,6 @@ async def test_the_task_example_follows_its_table_and_leaves_on_a_signal():
         os.kill(os.getpid(), signal.SIGTERM)
         await running
         assert cluster.owners() == {}
-
-
-async def test_an_exit_waits_while_the_loading_example_loads():
-    steps = []
-
-    async def load_rules(_key):
-        steps.append("loading")
-        await asyncio.sleep(10)
-        steps.append("loaded")
-
-    async with LocalCluster(shard_count=1) as cluster:
-        executor = Executor(cluster.endpoints, namespace="test", name="a")
-        queue = FakeJobQueue(job_count=1)
-        run_block("loading", executor=executor, load_rules=load_rules, take_message=queue.take)
-        async with executor:
-            await cluster.until(lambda: steps)
-    assert steps == ["loading", "loaded"]
 
 
 async def test_the_backlog_example_gets_relief_for_a_full_pool():
@@ -213,33 +162,6 @@ async def test_the_backlog_example_gets_relief_for_a_full_pool():
         assert len(busy) == 7
         await cluster.advance(20)
         assert busy & b.running().keys()
-
-
-@pytest.mark.heavy
-@pytest.mark.parametrize("block", ["outbox", "signal"])
-async def test_the_state_examples_send_what_they_accept_and_then_end(block, tmp_path, monkeypatch):
-    monkeypatch.chdir(tmp_path)
-    sent = []
-
-    async def send(device, message):
-        await asyncio.sleep(1)
-        sent.append((device, message))
-        return len(sent) > 1  # the device is offline at first
-
-    async with LocalCluster(namespace="devices") as cluster, cluster.router() as router:
-        names = run_block("outbox", endpoints=cluster.endpoints, address="a:80", send=send)
-        names["time"] = types.SimpleNamespace(time=cluster.time)
-        if block == "signal":
-            names = run_block("signal", **names)
-        async with names["executor"] as executor:
-            await router.lookup("lamp")
-            await cluster.until(lambda: executor.owned("lamp"))
-            for message in ("on", "off"):
-                await names["accept"]("lamp", message)
-            if block == "outbox":
-                await cluster.advance_to_wake()
-            await cluster.until(lambda: not cluster.owners(), within_s=80)
-    assert sent == [("lamp", "on"), ("lamp", "on"), ("lamp", "off")]
 
 
 async def test_the_cursor_example_continues_on_the_next_executor():
@@ -320,41 +242,40 @@ async def test_the_caller_finds_the_owner_before_and_after_a_move():
 
 
 @pytest.mark.asyncio(loop_scope="session")
-async def test_the_batch_example_delivers_over_http_once_its_server_listens(cluster, namespace):
-    saved, (port,) = {}, free_ports(1)
-
-    async def save_events(shard, events):
-        saved[shard.key] = events
-
-    options = {"address": f"127.0.0.1:{port}", "on_start": noop, "on_stop": noop}
+async def test_the_batch_example_delivers_over_http_and_reports_a_parked_key(
+    cluster, namespace, operator, tmp_path
+):
+    (port,) = free_ports(1)
+    address, lists = f"127.0.0.1:{port}", SqlStore(f"sqlite:///{tmp_path}/a", type=list[str])
     async with (
-        Executor(cluster.endpoints, namespace=namespace, name="a", **options) as executor,
+        Executor(cluster.endpoints, namespace=namespace, address=address, state=lists) as executor,
         Router(cluster.endpoints, namespace=namespace) as router,
         transport.open_session() as http,
     ):
-        names = run_block("transport", address=options["address"], save_events=save_events)
-        page = run_block("batch", **names, executor=executor, router=router, http=http)
-        events = {"lamp": ["on"], "door": ["open", "shut"]}
-        publishing = asyncio.create_task(page["publish"](events))
-        await router.lookup("lamp")
+        own = {"address": address, "executor": executor, "lists": lists, "router": router}
+        page = run_block("batch", **vars(transport), **own, http=http)
+        await operator.drain_shard(namespace, "on-hold", reason="test", create=True)
+        items = {"lamp": ["on"], "door": ["open", "shut"]}
+        publishing = asyncio.create_task(page["publish"](items | {"on-hold": ["off"]}))
+        await router.lookup("lamp")  # the server does not listen yet
         app = web.Application()
         app.router.add_post("/batch", page["on_batch"])
         async with TestServer(app, port=port):
-            assert not await publishing
-    assert saved == events
+            result = await publishing
+        assert (result.delivered, set(result.parked)) == (items.keys(), {"on-hold"})
+        assert {key: executor.state(executor.owned(key)) for key in items} == items
 
 
-async def test_the_accounts_example_answers_calls_and_saves_them(tmp_path):
-    async with LocalCluster(namespace="accounts") as cluster:
+async def test_the_accounts_example_answers_calls_and_saves_them(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    async with LocalCluster(namespace="accounts") as cluster, cluster.router() as router:
         shared = run_block("methods", endpoints=cluster.endpoints, __name__=__name__)
-        url = f"sqlite:///{tmp_path}/accounts.db"
-        async with run_block("owner", **shared, database_url=url)["executor"] as first:
-            balance, values, errors = await run_block("caller", **shared)["pay_salaries"]()
+        async with run_block("owner", **shared)["executor"] as first:
+            balance, values, errors = await run_block("caller", **shared)["pay_salaries"](router)
             await cluster.kill(first.name)
         assert (balance, values, list(errors)) == (500, {"ann": 600}, ["bob"])
         assert type(errors["bob"]) is shared["Overdrawn"]
-        second = run_block("owner", **shared, database_url=url)["executor"]
-        async with second, cluster.router() as router:
+        async with run_block("owner", **shared)["executor"]:
             assert await router.ask("ann", shared["get_balance"], None) == 600
 
 

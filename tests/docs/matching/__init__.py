@@ -1,1 +1,1 @@
-"""Runs the task lists of transport.md and web.md, with producers and consumers that long-poll."""
+"""Runs the task lists of web.md, and others with their own transport, with consumers that poll."""

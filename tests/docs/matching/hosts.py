@@ -6,7 +6,6 @@ arguments `VERSION NAME PORT TASK_LOAD`, and serves until SIGTERM.
 
 import asyncio
 import contextlib
-import json
 import re
 import sys
 from pathlib import Path
@@ -19,20 +18,16 @@ from starlette.middleware import Middleware
 from starlette.middleware.base import BaseHTTPMiddleware
 
 from shard_coordinator import Misdirected, Router, ShardParked, Unavailable
+from tests.docs.matching.own_transport import ADD_S, TaskLists
 
 DOCS = Path(__file__).parents[3] / "docs"
-ADD_S = 0.02
-"""How long adding a task takes, so that moves meet running requests."""
-
-
-def run_blocks(page, pattern, variables):
-    for source in re.findall(pattern + r"\n(.*?)```", (DOCS / page).read_text(), re.DOTALL):
-        exec(compile(source, page, "exec"), variables)  # noqa: S102 - our own page
-    return variables
 
 
 def manuals_service():
-    return run_blocks("web/web.md", r"`matching\.py`:\s+```python", {})
+    page, variables = (DOCS / "web/web.md").read_text(), {}
+    source = re.search(r"`matching\.py`:\s+```python\n(.*?)```", page, re.DOTALL)[1]
+    exec(compile(source, "web.md", "exec"), variables)  # noqa: S102 - our own page
+    return variables
 
 
 def middleware_config(name, port, task_load):
@@ -51,22 +46,9 @@ def middleware_config(name, port, task_load):
     return uvicorn.Config(app, port=port, ws="none", log_config=None, timeout_keep_alive=600)
 
 
-def tasks_file(shard):
-    return Path(f"{shard.key}.tasks")
-
-
-async def load_tasks(shard):
-    return json.loads(tasks_file(shard).read_text()) if tasks_file(shard).exists() else []
-
-
-async def save_tasks(shard, tasks):
-    await asyncio.sleep(0.01)
-    tasks_file(shard).write_text(json.dumps(tasks))
-
-
 @contextlib.asynccontextmanager
 async def kit_host(name, port):
-    """Serve the blocks of transport.md with aiohttp, and yield their executor."""
+    """Serve `TaskLists` with aiohttp, and yield their executor."""
 
     async def forward(address, key, verb, **query):
         url = f"http://{address}/lists/{key}/{verb}"
@@ -84,9 +66,9 @@ async def kit_host(name, port):
         argument = query["task"] if verb == "add" else float(query["wait_s"])
         try:
             if "forwarded" in query:
-                result = await page[verb](page["own_shard"](key), argument)
+                result = await getattr(lists, verb)(lists.own_shard(key), argument)
             else:
-                result = await page[f"{verb}_anywhere"](key, argument)
+                result = await getattr(lists, f"{verb}_anywhere")(key, argument)
         except Misdirected:
             return web.Response(status=421)
         except ShardParked, Unavailable:
@@ -94,28 +76,17 @@ async def kit_host(name, port):
         return web.Response(status=204) if result is None else web.json_response(result)
 
     router = Router(namespace="lists")
-    page = {
-        "endpoints": None,
-        "name": name,
-        "address": f"127.0.0.1:{port}",
-        "router": router,
-        "load_tasks": load_tasks,
-        "save_tasks": save_tasks,
-        "validate": lambda _: asyncio.sleep(ADD_S),
-        "forward_add": lambda address, key, task: forward(address, key, "add", task=task),
-        "forward_poll": lambda address, key, wait_s: forward(address, key, "poll", wait_s=wait_s),
-    }
     with mock.patch("socket.gethostname", return_value=name):
-        run_blocks("workers/transport.md", "```python (?:lists|poll|switchboard)", page)
+        lists = TaskLists(router, forward, name=name, address=f"127.0.0.1:{port}")
     app = web.Application()
     app.router.add_post("/lists/{key}/{verb}", serve)
     runner = web.AppRunner(app, handler_cancellation=True, shutdown_timeout=70, access_log=None)
     await runner.setup()
     async with router, aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0)) as http:
         try:
-            async with page["executor"]:
+            async with lists.executor:
                 await web.TCPSite(runner, "127.0.0.1", port).start()
-                yield page["executor"]
+                yield lists.executor
         finally:
             await runner.cleanup()
 

@@ -6,6 +6,10 @@
    if no other worker could take the shards, or if the handoff takes long.
 4. `after_leaving`: the server gets its SIGTERM, and the requests of `Sticky` sessions end.
 5. `release_signals`: once the forwarded responses have ended, delayed signals take effect.
+
+The lifespan alone would be too late. A server ends it only after all responses have ended, so one
+open stream would keep every shard from being saved. A response that is cut raises an exception,
+because some servers end the body cleanly when the application returns.
 """
 
 import asyncio

@@ -17,6 +17,11 @@ Three rules apply:
 
 `NameLock` trusts that its folder is on a local disk and is never copied. `MachineLock` does not
 need that. It also lets an executor detect the crashes of other executors on the same machine.
+
+Its record's checksum covers the boot ID, the device and the inode, so neither a copy nor another
+kernel's view of the file is a proof. If the file is deleted or replaced, the next heartbeat creates
+a new one. The old one stays locked, so no copy can get its inode. A forked child closes its copies
+of the lock and the lease.
 """
 
 import contextlib

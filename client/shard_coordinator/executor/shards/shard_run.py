@@ -4,6 +4,10 @@ It restarts a task or generator that ends too early, so the reconciler sees one 
 
 An executor's `state` has a run of its own, around that of the task. A failed task restarts with the
 state that is in memory. A failed state stops the task first, and both start again.
+
+An error of the task skips no save. The task may catch a failed `save()`, and go on with a value
+that is lost, so the end of each call tells the task that holds the state, which is then loaded
+again.
 """
 
 import asyncio

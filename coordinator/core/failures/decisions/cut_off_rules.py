@@ -4,6 +4,10 @@ A store that fails is compared only with the successful calls of other workers, 
 may not have noticed an outage. Even a majority is cut off for it, because it could load no key.
 While such a worker has unsaved changes, its busy shards stay: the time limit of a move would
 discard those changes.
+
+A health check may fail only because its worker is busy, and the workers that take its shards would
+then fail too. So for health checks, at most half of a pool is emptied, and only as far as the
+others have room.
 """
 
 from enum import Enum, auto

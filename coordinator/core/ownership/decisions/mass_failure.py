@@ -11,6 +11,11 @@ hold:
   again, or more respond at once than before. The first to return must not get all shards.
 - Executors that join during the lease below `mass_failure_ratio` do not count toward it. The latest
   names are never silent yet, and would end the protection of a partitioned fleet.
+
+If all silent executors are on one machine and another machine responds, the leader's own network
+works. The alarm clears when all respond, or after a whole lease below `mass_failure_ratio`, because
+networks recover gradually. A new leader treats executors as unresponsive until it hears from them,
+so an election does not clear it.
 """
 
 from collections.abc import Iterable

@@ -1,0 +1,1 @@
+"""Runs the manual's examples that save state through a drain, a kill and a database outage."""
