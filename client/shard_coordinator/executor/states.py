@@ -51,6 +51,9 @@ class StateStore[T](Protocol):
     def _use_for_call(self, shard: Shard, *, is_write: bool) -> StoreRequest:
         """Use the shard's own key for a typed call."""
 
+    def _may_hold_read(self, shard: Shard) -> bool:
+        """Whether `_write_before_read` may return anything."""
+
     def _write_before_read(self, shard: Shard) -> Awaitable[object] | None:
         """Return the end of a write for which the answer to a read would have to wait."""
 
@@ -158,6 +161,10 @@ class ShardStates[T]:
         if self._store is None:
             return None
         return self._store._use_for_call(shard, is_write=is_write)  # noqa: SLF001 - as above
+
+    def may_hold_read(self, shard: Shard) -> bool:
+        """Whether `wait_before_read` may wait."""
+        return self._store is not None and self._store._may_hold_read(shard)  # noqa: SLF001 - as above
 
     async def wait_before_read(self, shard: Shard) -> None:
         """Hold a read that would wait anyway, so that it can still be refused without harm."""

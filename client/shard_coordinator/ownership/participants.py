@@ -7,7 +7,6 @@ them whenever it needs an answer, and imports none of the web's or the stores' c
 import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import AbstractAsyncContextManager, AbstractContextManager
-from types import TracebackType
 from typing import Any, Final, NamedTuple, Protocol, cast
 
 from shard_coordinator.wire.protocol import Heartbeat, HeartbeatAnswer
@@ -26,19 +25,24 @@ class ItemSaves(Protocol):
 
 
 class StoreRequest(Protocol):
-    """The stored keys of one typed call. Entering it gives the `StoredValue` of `state`, if any."""
+    """The stored keys of one typed call, which runs inside this context manager."""
 
-    async def __aenter__(self) -> Any: ...
+    @property
+    def stored(self) -> Any:
+        """The `StoredValue` of `state`, if any."""
 
-    async def __aexit__(
-        self,
-        kind: type[BaseException] | None,
-        error: BaseException | None,
-        trace: TracebackType | None,
-    ) -> None: ...
+    def open(self) -> Awaitable[object] | None:
+        """Return what to await, if anything, before the context manager is entered."""
 
-    async def wait(self, *, is_success: bool, read_timeout_s: float) -> None:
-        """Return once the call may be answered."""
+    def __enter__(self) -> None: ...
+
+    def __exit__(self, *_error: object) -> None: ...
+
+    def wait(self, *, is_success: bool, read_timeout_s: float) -> Awaitable[None] | None:
+        """Return what to await, if anything, before the call is answered."""
+
+    def record_start(self) -> None:
+        """Record that the call is answered."""
 
     def begin_stream(self) -> ItemSaves:
         """Let no snapshot wait for the end of this call."""

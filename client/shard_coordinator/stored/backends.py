@@ -29,25 +29,21 @@ class Limits:
     timeout_s: float = 10.0
     respond_before_save: bool = False
     show_unsaved: bool = False
+    holds_writes: bool = dataclasses.field(init=False)
+    """Whether the response to a write waits for its save."""
+    holds_reads: bool = dataclasses.field(init=False)
+    """Whether the response to a read waits for a save for which a write waits."""
 
     def __post_init__(self) -> None:
-        numbers = dataclasses.asdict(self)
+        numbers = {f.name: getattr(self, f.name) for f in dataclasses.fields(self) if f.init}
         for name in ("respond_before_save", "show_unsaved"):
             if not isinstance(flag := numbers.pop(name), bool):
                 raise TypeError(f"{name} must be True or False, got {flag!r}")
         for name, value in numbers.items():
             if not value > 0:
                 raise ValueError(f"{name} must be above 0, got {value!r}")
-
-    @property
-    def holds_writes(self) -> bool:
-        """Whether the response to a write waits for its save."""
-        return not self.respond_before_save
-
-    @property
-    def holds_reads(self) -> bool:
-        """Whether the response to a read waits for a save for which a write waits."""
-        return self.holds_writes and not self.show_unsaved
+        object.__setattr__(self, "holds_writes", not self.respond_before_save)
+        object.__setattr__(self, "holds_reads", self.holds_writes and not self.show_unsaved)
 
 
 class UnsavableError(ValueError):

@@ -94,15 +94,28 @@ class Cache:
 
     async def begin(self, shard: Shard, key: str, use: KeyUse[Entry]) -> None:
         """Attach the use to the key's entry, once that is loaded and may be used."""
-        run = self.admitting(shard)
-        run.charges.find_recorder()
-        entry = run.entries.get(key)
-        is_ready = entry is not None and entry.phase is Phase.LIVE and not entry.awaits_trial
-        if entry is None or not is_ready or entry.uses.pauses(use):
+        entry = _ready_entry(self.admitting(shard), key, use)
+        if entry is None:
             entry = await self._wait_for_entry(shard, key)
         if self.saver.refuses(entry, is_read=use.is_read):
             raise not_saved(entry.key) from entry.error
-        if use.is_changing and not use.may_confirm:
+        self._begin_on(entry, use)
+
+    def begin_at_once(self, shard: Shard, key: str, use: KeyUse[Entry]) -> bool:
+        """Like `begin`, if the value is readable and nothing can delay or refuse the use."""
+        run = self.shards.get(shard)
+        if run is None or run.is_closing or run.fenced_below:
+            return False
+        entry = _ready_entry(run, key, use)
+        if entry is None or not entry.is_readable:
+            return False
+        if entry in self.saver.unsaved and self.saver.refuses(entry, is_read=use.is_read):
+            return False
+        self._begin_on(entry, use)
+        return True
+
+    def _begin_on(self, entry: Entry, use: KeyUse[Entry]) -> None:
+        if use.is_changing and not use.may_confirm and entry.numbers.expects_unawaited_changes:
             self.saver.rule_out_unawaited(entry)
         use.task = asyncio.current_task()
         self._attach(use, entry)
@@ -120,9 +133,7 @@ class Cache:
         use.began_after = use.saved_after = entry.numbers.queued
         if use.is_own and not entry.is_own:
             entry.mark_own()
-        entry.uses.add(use)
-        if not use.is_holder:  # it would outlast the pause
-            entry.uses.delay_snapshots(use)
+        entry.uses.begin(use)
         self.saver.record_use(entry)
 
     def end(self, use: KeyUse[Entry]) -> None:
@@ -132,6 +143,8 @@ class Cache:
         if use.may_confirm and not use.has_waited:
             entry.numbers.expect_unawaited()
         entry.uses.remove(use)
+        if entry.uses.holder is not None:  # the key stays in use
+            return
         self.memory.touch(entry)
         if entry.uses or entry.phase is not Phase.LIVE:
             return
@@ -321,6 +334,15 @@ class Cache:
         if self.shards.pop(shard) is self._runs_by_name.get(name):
             del self._runs_by_name[name]
         self._close_if_unused()
+
+
+def _ready_entry(run: OpenShard, key: str, use: KeyUse[Entry]) -> Entry | None:
+    """Return the key's entry, unless the use must wait for it."""
+    run.charges.find_recorder()
+    entry = run.entries.get(key)
+    if entry is None or entry.phase is not Phase.LIVE or entry.awaits_trial:
+        return None
+    return None if entry.uses.pause is not None and entry.uses.pauses(use) else entry
 
 
 def not_saved(key: str) -> Unavailable:

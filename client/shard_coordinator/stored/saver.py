@@ -114,7 +114,8 @@ class Saver:
     def record_use(self, entry: Entry, *, is_counted: bool = True) -> None:
         """Watch a key that user code has, also for changes that its snapshot would leave out."""
         self._used[entry] = is_counted
-        self.watch(entry)
+        if entry not in self._due:
+            self.watch(entry)
 
     def is_watched(self, entry: Entry) -> bool:
         """Whether a snapshot is scheduled."""
@@ -227,8 +228,7 @@ class Saver:
 
         Afterwards, no snapshot could tell their changes from those of the new use.
         """
-        is_in_question = entry.numbers.expects_unawaited_changes and entry.size <= _SMALL_BYTES
-        if is_in_question and not (entry.uses or self.differs(entry)):
+        if not entry.uses and entry.size <= _SMALL_BYTES and not self.differs(entry):
             entry.numbers.record_unchanged()
 
     def check_at_once(self, entry: Entry) -> None:
@@ -254,7 +254,8 @@ class Saver:
     def _check_requested(self) -> None:
         entries, self._requested = self._requested, []
         for entry in entries:
-            self._check_for_waiters(entry)
+            if entry in self._responses or entry in self._await_snapshot:  # not checked at once
+                self._check_for_waiters(entry)
 
     def flush(self, run: OpenShard) -> bool:
         """Save the shard's changes now, and return whether it has any.
@@ -291,7 +292,8 @@ class Saver:
         """Take the snapshots that had to wait for a write or a comparison."""
         if entry in self._postponed:
             self._check_when_quiet(entry)
-        self._check_for_waiters(entry)
+        if entry in self._responses or entry in self._await_snapshot:
+            self._check_for_waiters(entry)
 
     def _check_for_waiters(self, entry: Entry) -> None:
         if not entry.takes_snapshots:
@@ -342,11 +344,10 @@ class Saver:
             self._reject_value(entry, error)
             return
         self._invalid_since.pop(entry, None)
-        callers = self._await_snapshot.pop(entry, [])
-        waiters = callers + self._responses.pop(entry, [])
-        if waiters:
-            earlier = [waiter for waiter in self._await_write.get(entry, ()) if not waiter.done()]
-            self._await_write[entry] = earlier + waiters
+        callers, waiters = self._await_snapshot.pop(entry, None), self._responses.pop(entry, None)
+        waiters = callers + (waiters or []) if callers else waiters
+        if waiters and (earlier := self._await_write.setdefault(entry, waiters)) is not waiters:
+            self._await_write[entry] = [one for one in earlier if not one.done()] + waiters
         if snapshot == (entry.saved if entry.pending is None else entry.pending):
             entry.numbers.record_unchanged()
         elif not (waiters or entry.uses.will_wait or snapshot == DELETION):

@@ -182,7 +182,7 @@ class Stored[T]:
         shard = _real(shard)
         reports = store_reports(shard)
         if (participants := participants_of(shard)) is not None:
-            participants.new_store_request = CallAnswer
+            participants.new_store_request = functools.partial(CallAnswer, None)
             participants.saving_after_job = saving_held_values
             participants.has_store_that_ends_shards |= ends_when_idle
         if (stores := opened_stores.get()) is not None:
@@ -309,10 +309,12 @@ class Stored[T]:
         use: KeyUse[Entry] | None = None,
     ) -> StoredValue[T]:
         """`use` for a caller that counts the shard's work itself, as the middleware does."""
-        if self._table_user is not None:
+        if self._table_user is not None and self._table_user.has_shared:
             self._table_user.claim(shard, key)
         cache = self._open_cache(shard)
-        return StoredValue(cache, shard, key, allow_unreadable=allow_unreadable, use=use)
+        if allow_unreadable:  # only then, because the keyword would slow down each request
+            return StoredValue(cache, shard, key, use, allow_unreadable=True)
+        return StoredValue(cache, shard, key, use)
 
     def held(self, shard: Shard) -> StoredValue[T]:
         """Return the `StoredValue` of a shard whose executor has this store as its `state`.
@@ -362,7 +364,13 @@ class Stored[T]:
             is_changing=is_write, is_read=not (is_write or waits), may_confirm=not waits
         )
         own = self.borrow(shard, shard.key, use=use)
-        return CallAnswer(shard, own, is_write=is_write, waits_for_own=waits)
+        answer = CallAnswer(own if waits else None, shard, is_write=is_write)
+        answer.stored = own
+        return answer
+
+    def _may_hold_read(self, shard: Shard) -> bool:
+        held = self._held.get(shard)
+        return held is None or held._use.entry.pending is not None  # noqa: SLF001 - this package's
 
     def _write_before_read(self, shard: Shard) -> Waiter | None:
         return write_before_read(self, shard, shard.key) if self._limits.holds_reads else None

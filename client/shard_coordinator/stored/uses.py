@@ -102,6 +102,7 @@ class Uses[E]:
         "_is_pause_for_response",
         "_on_quiet",
         "has_threads",
+        "holder",
         "pause",
     )
 
@@ -112,6 +113,8 @@ class Uses[E]:
         self._on_quiet: Callable[[], None] | None = None
         self.pause: asyncio.Event | None = None
         """New uses wait for it, so that a snapshot can be taken."""
+        self.holder: KeyUse[E] | None = None
+        """The use that `is_holder`."""
         self.has_threads = False
         """Whether a thread has waited for a save."""
 
@@ -132,7 +135,7 @@ class Uses[E]:
     @property
     def is_running(self) -> bool:
         """Whether user code has the value."""
-        return any(use.task is not None for use in self._all)
+        return self.holder is not None or any(use.task is not None for use in self._all)
 
     @property
     def may_repair(self) -> bool:
@@ -161,12 +164,22 @@ class Uses[E]:
                 use.on_assigned(value)
 
     def add(self, use: KeyUse[E]) -> None:
-        """Record a use."""
+        """Record a use that only waits for the key."""
         self._all[use] = None
+
+    def begin(self, use: KeyUse[E]) -> None:
+        """Record a use that gets the value. No snapshot waits for a holder, which never ends."""
+        self._all[use] = None
+        if use.is_holder:
+            self.holder = use
+        else:
+            self.delay_snapshots(use)
 
     def remove(self, use: KeyUse[E]) -> None:
         """Record the end of a use."""
         self._all.pop(use, None)
+        if use.is_holder:
+            self.holder = None
         self.stop_delaying(use)
 
     def delay_snapshots(self, use: KeyUse[E]) -> None:

@@ -71,15 +71,16 @@ class WriteQueue:
         if entry.pending == DELETION:  # it takes a call of its own
             self._submit(_Batch([entry]))
             return
-        if not self._queue or not self._has_room(self._queue[-1], entry):
-            self._submit(_Batch(is_open=True))
-        self._queue[-1].entries.append(entry)
-        self._queue[-1].size += entry.size
+        size = entry.size
+        if not (self._queue and self._has_room(batch := self._queue[-1], size)):
+            self._submit(batch := _Batch(is_open=True))
+        batch.entries.append(entry)
+        batch.size += size
 
-    def _has_room(self, batch: _Batch, entry: Entry) -> bool:
+    def _has_room(self, batch: _Batch, size: int) -> bool:
         if not batch.is_open or len(batch.entries) >= self._abilities.batch_max:
             return False
-        return batch.size + entry.size <= _BATCH_BYTES
+        return batch.size + size <= _BATCH_BYTES
 
     def retry_later(self, entries: list[Entry]) -> None:
         """Keep the keys of a failed write for a retry."""

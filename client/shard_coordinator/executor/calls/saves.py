@@ -1,11 +1,12 @@
 """The stage that opens a call's stored values, and holds its answer until they are saved."""
 
-from collections.abc import Callable, Coroutine
+import contextlib
+from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Final
 
 from shard_coordinator import errors
 from shard_coordinator.executor.calls.failures import is_of_a_stop, text_of
-from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result
+from shard_coordinator.executor.calls.incoming import Incoming, Phase, Result, Trace
 from shard_coordinator.executor.calls.methods import Served
 from shard_coordinator.executor.states import ShardStates
 from shard_coordinator.link.call_frames import Outcome
@@ -42,20 +43,19 @@ class Saves:
         self, call: Incoming, served: Served, shard: Shard, stores: StoreRequest, handle: Handle
     ) -> Result:
         """The result is encoded before the save, so that it shows no later change."""
-        async with stores as stored:
+        if (opening := stores.open()) is not None:
+            await opening
+        with stores:
             if call.stream is not None:
                 call.stream.wait_for_saves(stores.begin_stream())
-            result = await handle(call, served, shard, stored)
+            result = await handle(call, served, shard, stores.stored)
             if call.phase is not Phase.BEGUN:
                 return result
             try:
                 is_success = result[0] is Outcome.RETURNED
                 saved = stores.wait(is_success=is_success, read_timeout_s=call.frame.left_s)
-                if call.trace is None or served.method.read_only or served.method.once:
-                    await saved
-                else:
-                    with call.trace.saving():
-                        await saved
+                if saved is not None:
+                    await (saved if call.trace is None else _traced(saved, call.trace, served))
             except Exception as error:
                 call.has_failed_save = True
                 if served.is_stream and is_of_a_stop(error):
@@ -65,5 +65,12 @@ class Saves:
                 call.fail(Outcome.UNKNOWN if is_unknown else Outcome.NOT_SAVED, text)
                 raise
             # The save is confirmed, even if the value is lost before the use has ended.
+            stores.record_start()
             call.answer(*result)
         return result
+
+
+async def _traced(saved: Awaitable[None], trace: Trace, served: Served) -> None:
+    has_own_span = not (served.method.read_only or served.method.once)
+    with trace.saving() if has_own_span else contextlib.nullcontext():
+        await saved

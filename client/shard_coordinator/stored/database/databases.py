@@ -427,17 +427,19 @@ class _Postgresql(Connection):
 
     def rows(self, columns: Columns, rows: Sequence[Sequence[object]]) -> Statement:
         """The text does not depend on the number of rows, so one prepared statement serves all."""
-        records = [dict(zip(columns, row, strict=True)) for row in rows]
-        # Inside JSON, a large text would be escaped and parsed twice. It gets an array of its own.
-        large = [name for name, kind in columns.items() if kind is bytes]
-        arrays = [[record.pop(name) for record in records] for name in large]
-        small = [name for name in columns if name not in large]
-        types = ", ".join(
-            f"{name} {'bigint' if columns[name] is int else 'text'}" for name in small
-        )
-        sources = f"json_to_recordset(?::json) AS ({types})" + ", unnest(?::text[])" * len(large)
-        sql = f"ROWS FROM ({sources}) AS w({', '.join(small + large)})"
-        return Statement(sql, [msgspec.json.encode(records), *arrays])
+        sources, arguments = [], list[object]()
+        by_column = zip(*rows, strict=True) if rows else [()] * len(columns)
+        for kind, values in zip(columns.values(), by_column, strict=True):
+            if kind is int:
+                sources.append("unnest(?::bigint[])")
+                arguments.append(b"{%b}" % msgspec.json.encode(values)[1:-1])
+            elif kind is str:
+                sources.append("json_array_elements_text(?::json)")
+                arguments.append(msgspec.json.encode(values))
+            else:  # inside JSON, a large text would be escaped and parsed twice
+                sources.append("unnest(?::text[])")
+                arguments.append(list(values))
+        return Statement(f"ROWS FROM ({', '.join(sources)}) AS w({', '.join(columns)})", arguments)
 
     def count_stalled(self) -> int:
         result = self._run(

@@ -28,6 +28,7 @@ class Receipt:
     first_sent_at: float = math.inf  # the `time.monotonic()` of the first write in doubt
     lost_version: int = 0  # the highest version that the database has confirmed and then lost
     sent: tuple[bytes, tuple[Note, ...]] = (DELETION, ())  # the text and notes of the last write
+    token: Token | None = None  # of the last write; a new one costs as much as the rest of a write
 
     def __post_init__(self) -> None:
         self.loaded, self.shard_epoch = (self.seen, self.text_hash), self.epoch
@@ -115,13 +116,14 @@ def next_write(entry: Entry, snapshot: bytes, notes: tuple[Note, ...] = ()) -> W
     receipt.sent = snapshot, notes
     receipt.choose_epoch(is_own=entry.is_own)
     new = None if snapshot == DELETION else receipt.next_row
-    return Write(Token.of(entry.run.shard), entry.key, snapshot, receipt.seen, new, notes)
+    token, shard = receipt.token, entry.run.shard
+    if token is None or token.epoch != shard.epoch:
+        token = receipt.token = Token.of(shard)
+    return Write(token, entry.key, snapshot, receipt.seen, new, notes)
 
 
-def judge(write: Write, found: Found | None, receipt: Receipt, *, any_written: bool) -> Verdict:
-    """Explain a write. `found` is what was read after it, or None if all rows were written."""
-    if found is None:
-        return Verdict.WRITTEN
+def judge(write: Write, found: Found, receipt: Receipt, *, any_written: bool) -> Verdict:
+    """Explain a write whose statement has left out rows. `found` is what was read after it."""
     is_next_row = found.row == receipt.next_row
     if is_next_row and found.text == write.text and (receipt.is_in_doubt or any_written):
         return Verdict.WRITTEN

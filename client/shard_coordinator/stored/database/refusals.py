@@ -24,11 +24,13 @@ class Refusals:
 
     def __init__(self) -> None:
         self._refused_at: Final[WeakKeyDictionary[Entry, float]] = WeakKeyDictionary()
+        self._has_refused = False  # it saves each write a slow lookup
         self._inserted_at = self._updated_at = -math.inf  # a trigger may concern only one kind
 
     def record_write(self, entry: Entry, write: Write, began_at: float) -> None:
         """Record that the database has accepted a write."""
-        self._refused_at.pop(entry, None)
+        if self._has_refused:
+            self._refused_at.pop(entry, None)
         if write.new is None:  # a deletion
             return
         if write.seen is None:
@@ -55,7 +57,7 @@ class Refusals:
         if is_awaited and entry not in self._refused_at and self._is_alone(entry):
             return False
         if entry not in self._refused_at:
-            self._refused_at[entry] = now
+            self._refused_at[entry], self._has_refused = now, True
             entry.expect_trial()
         if not self._is_alone(entry):
             entry.end_trial()

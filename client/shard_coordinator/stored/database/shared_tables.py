@@ -44,6 +44,8 @@ class TableUser:
         self._name: Final = table
         self._table: Final = (database, table)
         self._has_warned = False
+        self.has_shared = False
+        """Whether another store has ever had a shard open with it. If not, it need not `claim`."""
 
     def open(self, shard: Shard, keys_in_memory: Collection[str]) -> None:
         """Record that the store has opened the shard. The store keeps the keys up to date."""
@@ -52,6 +54,7 @@ class TableUser:
             self._has_warned = True
             _log.warning("stores_share_a_table table=%s hint=%r", self._name, _HINT)
         for other, keys in sharing.keys_in_memory.items():
+            self.has_shared = other.has_shared = True
             sharing.user_of_key |= dict.fromkeys(keys, other)
         sharing.keys_in_memory[self] = keys_in_memory
 

@@ -7,6 +7,8 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
+from msgspec.structs import replace
+
 from shard_coordinator._support.parsing.keys import is_valid_key
 from shard_coordinator.codec.codecs import Codec
 from shard_coordinator.codec.json_values import with_escapes
@@ -253,9 +255,9 @@ class SqlBackend:
         for _ in range(_WRITE_ROUNDS):
             outcomes = await once_more(functools.partial(self._write_once, group))
             errors |= {entry: error for entry, error in outcomes.items() if error is not None}
+            if len(outcomes) == len(group):
+                return errors
             group = {entry: group[entry] for entry in group if entry not in outcomes}
-            if not group:
-                break
         return errors | {entry: _blocked(entry) for entry in group}
 
     async def _write_once(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
@@ -263,10 +265,9 @@ class SqlBackend:
         first = next(iter(group))
         if group[first] == DELETION and not await self._prepare_deletion(first):
             return {first: TimeoutError("the deletion waits for an earlier write to expire")}
-        outcomes = await self._reject_deleted(group)
-        if rest := {entry: text for entry, text in group.items() if entry not in outcomes}:
-            outcomes |= await self._write_and_judge(rest)
-        return outcomes
+        if outcomes := await self._reject_deleted(group):
+            group = {entry: text for entry, text in group.items() if entry not in outcomes}
+        return outcomes | await self._write_and_judge(group) if group else outcomes
 
     async def _prepare_deletion(self, entry: Entry) -> bool:
         """Return whether it may begin. Versions begin again, so a delayed write could match."""
@@ -287,32 +288,44 @@ class SqlBackend:
         return {e: changed_outside(e.key, e.run.shard.epoch) for e in entries if e.key in keys}
 
     async def _write_and_judge(self, group: dict[Entry, bytes]) -> dict[Entry, Exception | None]:
-        writes, is_final = _next_writes(group)
+        writes, interim = _next_writes(group)
         began_at = time.monotonic()
         count, rows = await self._send_encodable(writes)
+        if rows is not None:
+            return await self._judge(writes, interim, rows, count, began_at)
+        for entry, write in writes.items():
+            self._confirm(entry, write, began_at)
+        return dict.fromkeys(writes.keys() - interim if interim else writes)
+
+    async def _judge(
+        self,
+        writes: dict[Entry, Write],
+        interim: set[Entry],
+        rows: list[Found],
+        count: int,
+        began_at: float,
+    ) -> dict[Entry, Exception | None]:
+        """Explain each write of a statement that has changed only `count` rows."""
         outcomes: dict[Entry, Exception | None] = {}
         low_fences, unexplained = [], count
-        for place, (entry, write) in enumerate(writes.items()):
+        for (entry, write), found in zip(writes.items(), rows, strict=True):
             receipt: Receipt = entry.receipt
-            found = None if rows is None else rows[place]
             match judge(write, found, receipt, any_written=count > 0):
                 case Verdict.WRITTEN:
                     unexplained -= self._least_count(write, receipt)
-                    receipt.confirm(write.new, write.text)
-                    self._confirm_notes(entry, write)
-                    self._refusals.record_write(entry, write, began_at)
-                    if is_final[entry]:
+                    self._confirm(entry, write, began_at)
+                    if entry not in interim:
                         outcomes[entry] = None
                 case Verdict.EARLIER_WRITE:
-                    receipt.confirm(receipt.next_row, found.text if found else None)
+                    receipt.confirm(receipt.next_row, found.text)
                     self._confirm_notes(entry, write)
-                case Verdict.ROW_BEHIND if found is not None and self._may_write_again(entry):
+                case Verdict.ROW_BEHIND if self._may_write_again(entry):
                     _log.warning("database_lost_writes key=%r hint=%r", entry.key, _WRITTEN_AGAIN)
                     receipt.rewind(found.row, hash(found.text))
                 case Verdict.FENCE_TOO_LOW:
                     low_fences.append(write.token)
                 case Verdict.FENCED_OUT:
-                    outcomes[entry] = fenced_out(write.token, found.fence if found else 0)
+                    outcomes[entry] = fenced_out(write.token, found.fence)
                 case Verdict.CONFLICT | Verdict.ROW_BEHIND:
                     outcomes[entry] = changed_outside(entry.key, write.token.epoch)
                 case Verdict.BLOCKED:
@@ -323,6 +336,12 @@ class SqlBackend:
         if low_fences:
             await self._run(lambda table, _: table.raise_fences(low_fences))
         return outcomes if count else _without_rolled_back(outcomes, writes)
+
+    def _confirm(self, entry: Entry, write: Write, began_at: float) -> None:
+        entry.receipt.confirm(write.new, write.text)
+        if write.notes:
+            self._confirm_notes(entry, write)
+        self._refusals.record_write(entry, write, began_at)
 
     def _confirm_notes(self, entry: Entry, write: Write) -> None:
         """Record that the write, or an equal one before it, has taken effect."""
@@ -344,7 +363,7 @@ class SqlBackend:
             except CharacterError:
                 self._needs_escapes = True
         for entry, write in writes.items():
-            writes[entry] = write._replace(text=with_escapes(write.text))
+            writes[entry] = replace(write, text=with_escapes(write.text))
         return await self._send(writes)
 
     async def _send(self, writes: dict[Entry, Write]) -> tuple[int, list[Found] | None]:
@@ -382,14 +401,15 @@ class SqlBackend:
             self._may_arrive_until[entry.key] = max(until, earlier.get(entry.key, 0.0))
 
 
-def _next_writes(group: dict[Entry, bytes]) -> tuple[dict[Entry, Write], dict[Entry, bool]]:
-    """Return each key's next write, and whether that has its snapshot and all of that's notes."""
-    writes, is_final = dict[Entry, Write](), dict[Entry, bool]()
+def _next_writes(group: dict[Entry, bytes]) -> tuple[dict[Entry, Write], set[Entry]]:
+    """Return each key's next write, and the keys whose write lacks their snapshot or its notes."""
+    writes, interim = dict[Entry, Write](), set[Entry]()
     for entry, snapshot in group.items():
         notes = () if entry.notes is None else entry.notes.pending(is_deletion=snapshot == DELETION)
         write = writes[entry] = next_write(entry, snapshot, notes)
-        is_final[entry] = write.text == snapshot and len(write.notes) == len(notes)
-    return writes, is_final
+        if write.text != snapshot or len(write.notes) != len(notes):
+            interim.add(entry)
+    return writes, interim
 
 
 def _without_rolled_back(

@@ -18,6 +18,9 @@ import time
 from collections.abc import Iterable, Sequence
 from typing import Any, Final, NamedTuple
 
+from msgspec import Struct
+from msgspec.structs import astuple
+
 from shard_coordinator.fencing.sql import MYSQL_TABLE_OPTIONS, SqlFence, require_table_name
 from shard_coordinator.fencing.tokens import Token
 from shard_coordinator.stored.database.databases import (
@@ -50,11 +53,14 @@ _NOBODY: Final = Token("", "", 0)  # no shard has an empty name
 _STALLED_MAX: Final = 3
 
 
-class Row(NamedTuple):
+class Row(Struct, frozen=True, gc=False):
     """What identifies one state of a row."""
 
     version: int
     epoch: int
+
+
+_NO_ROW: Final = Row(0, 0)
 
 
 class Read(NamedTuple):
@@ -72,7 +78,7 @@ class Found(NamedTuple):
     text: bytes | None  # None without a row, and while the fence is lower than the reader's epoch
 
 
-class Write(NamedTuple):
+class Write(Struct, frozen=True):
     """A key to save or delete."""
 
     token: Token
@@ -270,13 +276,7 @@ class Table:
 
     def _upsert(self, writes: Sequence[Write], deadline: float) -> Statement:
         connection, name = self._connection, self._name
-        w = connection.rows(
-            _WRITE_COLUMNS,
-            [
-                (*_columns(token), key, text, *(new or ()), *(seen or (0, 0)))
-                for token, key, text, seen, new, _ in writes
-            ],
-        )
+        w = connection.rows(_WRITE_COLUMNS, list(map(_write_columns, writes)))
         insert = (
             f"INSERT INTO {name} (namespace, state_key, value, version, epoch)"
             f" SELECT w.ns, w.name, w.body, w.new_version, w.new_epoch FROM {w.sql}"
@@ -317,12 +317,27 @@ class Table:
             f"DELETE FROM {self._name} WHERE {connection.durable}"
             " AND namespace = ? AND state_key = ? AND version = ?"
             f" AND epoch = ? AND {connection.now} < ? AND ({fence} {connection.lock_shared}) = ?",
-            [namespace, write.key, *write.seen, expires_at, namespace, shard, epoch],
+            [namespace, write.key, *astuple(write.seen), expires_at, namespace, shard, epoch],
         )
 
 
 def _columns(token: Token) -> tuple[str, str, int]:
     return token.namespace, token.key, token.epoch
+
+
+def _write_columns(write: Write) -> tuple[object, ...]:
+    token, new, seen = write.token, write.new or _NO_ROW, write.seen or _NO_ROW
+    return (
+        token.namespace,
+        token.key,
+        token.epoch,
+        write.key,
+        write.text,
+        new.version,
+        new.epoch,
+        seen.version,
+        seen.epoch,
+    )
 
 
 def _found(fence: Any, version: Any, epoch: Any, text: str | bytes | None) -> Found:
