@@ -1,6 +1,7 @@
 """Which keys are in memory, and when each leaves it."""
 
 import asyncio
+import math
 from collections import OrderedDict
 from dataclasses import dataclass
 from typing import Final
@@ -22,6 +23,9 @@ _SLICE_BYTES: Final = 1 << 20
 # Unused keys are searched for changes with this budget per tick, about 0.5 % of a core.
 _SEARCH_BYTES: Final = 1 << 16
 _SEARCH_BYTES_PER_KEY: Final = 512
+# Keys in use can stay beyond a limit for ever. With many of those, the drops skip some ticks.
+_PASSED_PER_S: Final = 2_000
+_DROP_GAP_MAX_S: Final = 1.0
 
 
 @dataclass(slots=True)
@@ -52,6 +56,7 @@ class Memory:
         self._bytes = 0
         self._unsearched: dict[Entry, None] = {}
         self._search_budget = 0
+        self._drops_at = -math.inf
 
     @property
     def is_full(self) -> bool:
@@ -137,11 +142,21 @@ class Memory:
         """Save and drop what is due."""
         while self.saver.check_due(_SLICE_KEYS, _SLICE_BYTES):  # noqa: ASYNC110 - only yields
             await asyncio.sleep(0)
+        await self._look_at_resting()
         self.watch_blocks()
         self.saver.queue.tick()
         self.saver.review_unsaved()
         self._search()
-        await self._drop()
+        if self._loop.time() >= self._drops_at:
+            await self._drop()
+
+    async def _look_at_resting(self) -> None:
+        pacer, resting = SnapshotPacer(), self.saver.resting
+        for entry in resting.due(self._loop.time()):
+            if not (entry in resting and _is_unchanged(entry)) and entry in self.entries:
+                self.saver.check_in_background(entry)
+            if pacer.is_due(entry):
+                await asyncio.sleep(0)
 
     def watch_blocks(self) -> None:
         """Look for the changes of blocks, also of those that began after their key was dropped."""
@@ -180,7 +195,7 @@ class Memory:
         limits, newest = self._limits, next(reversed(self.entries), None)
         idle_since = self._loop.time() - limits.idle_s
         key_count, byte_count = len(self.entries), self._bytes
-        chosen = []
+        chosen, passed = [], 0
         for entry, slot in self.entries.items():
             # One key that exceeds `max_bytes` would otherwise be loaded for each request.
             is_over_bytes = byte_count > limits.max_bytes and entry is not newest
@@ -189,6 +204,9 @@ class Memory:
             if self._may_drop(entry) and entry not in with_blocks:
                 chosen.append((entry, slot.used_at))
                 key_count, byte_count = key_count - 1, byte_count - slot.size
+            else:
+                passed += 1
+        self._drops_at = self._loop.time() + min(passed / _PASSED_PER_S, _DROP_GAP_MAX_S)
         return chosen
 
     def _is_unused(self, entry: Entry) -> bool:

@@ -5,7 +5,7 @@ or when someone waits for the save. All who wait for a key share one snapshot an
 
 A change takes these steps. An entry can be at several, because it can change again during a write.
 
-1. A use makes a snapshot due: `_due`.
+1. A use makes a snapshot due: `_due`. An idle key of an executor's `state` is `resting` instead.
 2. `check` takes the snapshot. During a write or a comparison it cannot: `_postponed`.
 3. A snapshot that differs from the store's becomes the entry's `pending`: `unsaved` and `queue`.
 4. The store confirms the write, and the entry leaves `unsaved`. A failed write is queued again.
@@ -31,6 +31,7 @@ from shard_coordinator.stored.deadlines import TIMED_OUT, Deadlines, Waiter
 from shard_coordinator.stored.entries import DELETION, Entry, OpenShard, Phase
 from shard_coordinator.stored.health import HealthTracker
 from shard_coordinator.stored.late_saves import SlowWrites
+from shard_coordinator.stored.resting import RestingKeys
 from shard_coordinator.stored.uses import PAUSE_S
 from shard_coordinator.stored.write_queue import WriteQueue
 
@@ -78,6 +79,7 @@ class Saver:
         # The entries whose changes are looked for. `forget` removes an entry from each of these.
         self._due: Final[OrderedDict[Entry, float]] = OrderedDict()
         """When each entry's next snapshot is due, earliest first."""
+        self.resting: Final = RestingKeys(self._delay_s)
         self._used: Final[dict[Entry, bool]] = {}
         """User code has had the value since its last snapshot, or had it during that snapshot.
         The flag says whether it last had it in a request or block, which the shard has counted."""
@@ -148,6 +150,7 @@ class Saver:
     def forget(self, entry: Entry) -> None:
         """Stop saving an entry that was dropped or has ended, and tell those who wait."""
         self._due.pop(entry, None)
+        self.resting.discard(entry)
         self._used.pop(entry, None)
         self._postponed.discard(entry)
         self._invalid_since.pop(entry, None)
@@ -177,11 +180,15 @@ class Saver:
             if entry is None or self._due[entry] >= now:
                 return False
             del self._due[entry]
-            if entry.uses:
-                self.watch(entry)
-            self._check_when_quiet(entry)
+            self.check_in_background(entry)
             count_max, bytes_max = count_max - 1, bytes_max - entry.size
         return True
+
+    def check_in_background(self, entry: Entry) -> None:
+        """Take a snapshot for which nobody waits, and plan the next."""
+        if not self.resting.try_add(entry) and entry.uses:
+            self.watch(entry)
+        self._check_when_quiet(entry)
 
     def request(self, entry: Entry) -> Waiter:
         """Save the entry now. The result is None once it is saved or deleted, or else the error."""
@@ -266,7 +273,7 @@ class Saver:
         has_changes = False
         for entry in list(run.entries.values()):
             is_watched = entry in self._due or entry in self._postponed or entry in self.unsaved
-            may_differ = is_watched or len(run.entries) == 1
+            may_differ = is_watched or entry in self.resting or len(run.entries) == 1
             if may_differ and entry.phase in _RESUMING and self.differs(entry):
                 run.late_saves.add(entry)
                 self.request(entry)
@@ -352,6 +359,7 @@ class Saver:
             entry.numbers.record_unchanged()
         elif not (waiters or entry.uses.will_wait or snapshot == DELETION):
             entry.numbers.expect_unawaited()
+            self.resting.is_allowed &= entry.uses.holder is None
         if not entry.needs_write(snapshot, is_awaited=bool(callers)):
             entry.set_error(None)
             self._mark_saved(entry)

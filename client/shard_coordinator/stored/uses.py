@@ -118,8 +118,8 @@ class Uses[E]:
         self.has_threads = False
         """Whether a thread has waited for a save."""
 
-    def __bool__(self) -> bool:
-        return bool(self._all)
+    def __len__(self) -> int:
+        return len(self._all)
 
     def __iter__(self) -> Iterator[KeyUse[E]]:
         return iter(list(self._all))
