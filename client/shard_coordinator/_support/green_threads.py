@@ -4,10 +4,10 @@ gevent's threads share one native thread, so asyncio takes each of them for that
 """
 
 import asyncio
-import inspect
 import threading
 import time
 import weakref
+from types import BuiltinFunctionType
 from typing import Final
 
 # By the loop's `id`. Each request looks it up, and a `WeakKeyDictionary` takes five times as long.
@@ -28,6 +28,8 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
         loop = asyncio.get_running_loop()
     except RuntimeError:
         return None
+    if type(threading.get_ident) is BuiltinFunctionType:  # gevent has not replaced it
+        return loop
     known = _threads.get(id(loop))
     if known is None or known[0] == threading.get_ident():
         return loop
@@ -37,4 +39,4 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 def has_thread_clocks() -> bool:
     """Whether `pthread_getcpuclockid` takes a thread's ident. One of gevent's could crash it."""
-    return hasattr(time, "pthread_getcpuclockid") and inspect.isbuiltin(threading.get_ident)
+    return hasattr(time, "pthread_getcpuclockid") and type(threading.get_ident) is BuiltinFunctionType

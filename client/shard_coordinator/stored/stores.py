@@ -364,7 +364,7 @@ class Stored[T]:
             is_changing=is_write, is_read=not (is_write or waits), may_confirm=not waits
         )
         own = self.borrow(shard, shard.key, use=use)
-        answer = CallAnswer(own if waits else None, shard, is_write=is_write)
+        answer = CallAnswer(own if waits else None, shard, is_write)
         answer.stored = own
         return answer
 
