@@ -39,4 +39,6 @@ def running_loop() -> asyncio.AbstractEventLoop | None:
 
 def has_thread_clocks() -> bool:
     """Whether `pthread_getcpuclockid` takes a thread's ident. One of gevent's could crash it."""
-    return hasattr(time, "pthread_getcpuclockid") and type(threading.get_ident) is BuiltinFunctionType
+    return (
+        hasattr(time, "pthread_getcpuclockid") and type(threading.get_ident) is BuiltinFunctionType
+    )

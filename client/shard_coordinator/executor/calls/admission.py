@@ -87,9 +87,12 @@ class Admission:
 
     def at_once(self, call: Incoming, served: Served) -> Shard | None:
         """Return the shard of a call that has nothing to wait for."""
-        if served.is_plain or (self._states is not None and served.method.read_only):
+        if served.is_plain or not self._pacer.admits_step():
             return None
-        return self._lookups.owned(call.frame.key) if self._pacer.admits_step() else None
+        shard, states = self._lookups.owned(call.frame.key), self._states
+        if states is not None and served.method.read_only and shard and states.may_hold_read(shard):
+            return None
+        return shard
 
     async def wait(self, call: Incoming, served: Served) -> Shard | None:
         """Wait for the shard, for a write that a read would wait for anyway, and for a thread."""
