@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, Final
 
 import msgspec
-from msgspec import Struct
 
 from shard_coordinator import errors
 from shard_coordinator._support.alarm import Alarm
@@ -59,7 +58,8 @@ class AskResults[K, R]:
     """What `Router.ask` would have raised."""
 
 
-class _Group(Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class _Group:
     """The calls of one `ask` or `ask_many`, which share a method, a deadline and a waiting task."""
 
     asker: Asker
@@ -69,7 +69,7 @@ class _Group(Struct, eq=False):
     deadline: float
     caller: Caller | None
     call_id: bytes | None = None
-    calls: list[_Call] = msgspec.field(default_factory=list)
+    calls: list[_Call] = field(default_factory=list)
     open_count: int = 0
     open_bytes: int = 0
     waiter: asyncio.Future[None] | None = None
@@ -83,7 +83,8 @@ class _Returned:
     value: Any
 
 
-class _Call(Struct, eq=False):
+@dataclass(slots=True, eq=False)
+class _Call:
     """One call. To `LinkRepair`, it is a channel."""
 
     group: _Group
@@ -383,7 +384,7 @@ class Asker:
 
     def _end_group(self, group: _Group) -> None:
         del self._groups[group]
-        if not group.method.read_only:
+        if group.caller is not None and not group.method.read_only:
             note_step()  # of a request that has made these calls
         if group.open_count:
             for call in group.calls:

@@ -4,9 +4,8 @@ import asyncio
 import enum
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 from typing import Any, Final, Protocol
-
-from msgspec import Struct
 
 from shard_coordinator.executor.calls.deliveries import Delivery
 from shard_coordinator.executor.calls.threads import Turn
@@ -70,7 +69,8 @@ class Phase(enum.Enum):
     BEGUN = enum.auto()  # its handler was called
 
 
-class Incoming(Struct, eq=False):
+@dataclass(slots=True, eq=False, repr=False)
+class Incoming:
     """A call at its owner."""
 
     link: Answering
