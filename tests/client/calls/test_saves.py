@@ -232,3 +232,25 @@ async def test_the_first_change_after_a_reload_waits_only_for_its_write(fleet):
     began_at = fleet.cluster.now()
     assert await fleet.router.ask("x", add, 2) == [1, 2]
     assert fleet.cluster.now() - began_at == pytest.approx(1.0, abs=0.05)
+
+
+@pytest.mark.parametrize("form", ["state", "use", "held"])
+async def test_a_later_call_cannot_spoil_a_snapshot_that_waits_for_its_batch(fleet, form):
+    database = await serve(fleet, form)
+    await fleet.router.ask_many(dict.fromkeys("xy"), read)
+    database.change = lambda value, number: value.append(number or (lambda: None)) or []
+    results = await asyncio.gather(
+        *(fleet.start(*one, add) for one in [("y", 1), ("x", 1), ("x", 0)])
+    )
+    assert (results[:2], type(results[2])) == ([[], []], CallFailed)
+    assert database.rows == {"x": [1], "y": [1]}
+
+
+@pytest.mark.parametrize("form", ["state", "held"])
+async def test_a_read_does_not_begin_before_a_snapshot_that_waits_for_its_batch(fleet, form):
+    database = await serve(fleet, form)
+    await fleet.router.ask_many(dict.fromkeys("xy", 0), add)
+    calls = [fleet.start("y", 1, add), fleet.start("x", 1, add), fleet.start("x", None, read)]
+    await fleet.cluster.advance(0.5)
+    assert database.reads == 0
+    assert await asyncio.gather(*calls) == [[0, 1]] * 3
