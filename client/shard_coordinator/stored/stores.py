@@ -109,7 +109,9 @@ class Stored[T]:
             request still waits. A key can then be read during an outage, but that change can be
             lost. Otherwise, if your own `save` neither returns nor fails, such a read gets 503
             after 30 times `timeout_s`, or after `timeout_s` if it is streamed.
-        save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1.
+        save_within_s: How soon a change is saved if nothing waits for it. Defaults to 1. It can
+            take ten times as long for the `state` of an executor's idle shard, if code that has
+            kept a finished handler's value changes it outside `shard.in_use()`.
         idle_s: How long an unused key stays in memory. Defaults to 300.
         max_keys: Above this many keys, the least recently used are dropped. Defaults to 10,000.
         max_bytes: The same for the keys' serialised size. Defaults to 16 MiB.
