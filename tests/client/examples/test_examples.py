@@ -28,6 +28,7 @@ import shard_coordinator
 from shard_coordinator import Operator
 from shard_coordinator.examples import rate_limiter
 from tests.client.cluster import SHORT_LEASE_POLICY, session_loop_fixture
+from tests.client.examples.outages import refuse_writes
 from tests.waiting import PATIENCE_S, until
 
 pytestmark = pytest.mark.long
@@ -124,9 +125,9 @@ async def test_the_rate_limit_holds_across_all_servers(cluster, create_namespace
 
 
 @on_session_loop
-@pytest.mark.parametrize("stop", ["drain", "kill"])
+@pytest.mark.parametrize("stop", ["drain", "kill", "outage"])
 async def test_no_task_is_lost_while_lists_move(cluster, create_namespace, tmp_path, stop):
-    operator = await create_namespace("lists", lease_ttl_s=20 if stop == "drain" else 5)
+    operator = await create_namespace("lists", lease_ttl_s=5 if stop == "kill" else 20)
     list_names = [f"list-{number}" for number in range(4)]  # each list is a shard
     added_tasks, taken_tasks = set(), []
     command = [sys.executable, "-m", "shard_coordinator.examples.task_lists", "--name", "c"]
@@ -170,7 +171,11 @@ async def test_no_task_is_lost_while_lists_move(cluster, create_namespace, tmp_p
             consumers = [tasks.create_task(take_tasks(*pair)) for pair in pairs]
             producer = tasks.create_task(add_tasks(range(10, 30)))
             await until(lambda: taken_tasks)
-            if stop == "drain":
+            if stop == "outage":
+                await refuse_writes(tmp_path / "lists.sqlite")
+                await producer
+                await until(lambda: set(taken_tasks) == added_tasks and not saved_tasks(tmp_path))
+            elif stop == "drain":
                 await operator.drain_executor("lists", "c", reason="test")
                 await producer
                 await until(lambda: set(taken_tasks) == added_tasks)

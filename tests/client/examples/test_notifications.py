@@ -20,6 +20,7 @@ from aiohttp.test_utils import RawTestServer
 
 from shard_coordinator import Operator
 from shard_coordinator.examples.notifications import NAMESPACE, PUSH_TIMEOUT_S
+from tests.client.examples.outages import refuse_writes
 from tests.rig.nodes import running_nodes
 from tests.rig.processes import Processes
 from tests.waiting import until
@@ -236,6 +237,9 @@ async def test_no_message_is_lost_or_pushed_by_two_owners_and_idle_devices_end(t
 
             await gateway.begin_slow_push("b")
             await service.kill("b")  # its devices move when its lease has ended
+            await until_new_messages_are_pushed_by("ac")
+
+            await refuse_writes(tmp_path / "outboxes.sqlite")
             await until_new_messages_are_pushed_by("ac")
 
             await nodes.kill(await nodes.wait_for_leader())
