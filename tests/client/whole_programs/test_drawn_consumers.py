@@ -270,7 +270,7 @@ EXAMPLES = [
 
 
 @pytest.mark.heavy
-@pytest.mark.parametrize("source", EXAMPLES, ids=range(5))
+@pytest.mark.parametrize("source", EXAMPLES, ids=range(4))
 async def test_the_guides_examples_need_no_inference(source, monkeypatch, caplog):
     async def poll(key):
         await queues.handle(await queues.pop(key))
@@ -307,7 +307,6 @@ async def test_the_guides_examples_need_no_inference(source, monkeypatch, caplog
             "handle": queues.handle,
             "take_message": take_message,
             "messages_of": messages_of,
-            "load_rules": lambda _: asyncio.sleep(0.1),
             "SqlStore": lambda *_, **_options: Stored(load, save),
         }
         exec(source, names)  # noqa: S102 - our own page
