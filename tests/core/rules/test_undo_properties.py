@@ -54,12 +54,15 @@ def active_actions(namespace: NamespaceState) -> dict:
     return actions
 
 
-def without_expired_pause(actions: dict, event: Event) -> dict:
-    """Undoing a pause or a resume does not restore an earlier pause that has expired."""
+def without_expired_action(actions: dict, event: Event) -> dict:
+    """An undo does not restore an earlier pause or park that has expired."""
     _, until_ms = actions["pause"] or ("", None)
     is_about_pause = event.kind in {EventKind.BALANCER_PAUSED, EventKind.BALANCER_RESUMED}
     if is_about_pause and until_ms is not None and until_ms <= event.at_ms:
         return actions | {"pause": None}
+    former, shard = event.former, ("shard", event.shard)
+    if former.was_parked and former.until_ms is not None and former.until_ms <= event.at_ms:
+        return actions | {shard: actions[shard]._replace(fate=None, note="")}
     return actions
 
 
@@ -120,7 +123,7 @@ def check_undos_in_history(seed: int) -> set[EventKind]:
         if event is None or rng.random() < 0.5:
             continue
         if try_undo(state, event) is not None:
-            expected = without_expired_pause(before, event)
+            expected = without_expired_action(before, event)
             assert active_actions(namespace_of(state)) == expected, f"seed {seed}: {command}"
             checked_kinds.add(event.kind)
     return checked_kinds
@@ -151,7 +154,7 @@ def test_undo_can_be_undone() -> None:
             redo_event = try_undo(state, undo_event)
             # Moves are not compared: the undo aborts the handoff, and the redo starts another.
             if redo_event is not None and redo_event.kind is not EventKind.MOVE_ORDERED:
-                expected = without_expired_pause(after_action, redo_event)
+                expected = without_expired_action(after_action, redo_event)
                 assert active_actions(namespace_of(state)) == expected, f"seed {seed}: {command}"
                 checked_count += 1
     assert checked_count > 50  # the histories must contain enough cases
