@@ -112,3 +112,51 @@ async def test_a_cancelled_call_waits_for_its_function_whose_thread_then_ends(th
     await asyncio.to_thread(thread.join, 5)
     assert call.cancelled()
     assert not thread.is_alive()
+
+
+@pytest.mark.parametrize("raises", [False, True])
+async def test_an_outcome_is_read_before_its_thread_overwrites_it(threads, raises):
+    local = threading.local()
+
+    def fill(number):
+        buffer = vars(local).setdefault("buffer", [])
+        buffer[:] = [number]
+        if raises:
+            raise KeyError(buffer)
+        return buffer
+
+    async def call(first):
+        for number in range(first, first + 20):
+            try:
+                buffer = await threads.run(partial(fill, number))
+            except KeyError as error:
+                (buffer,) = error.args
+            time.sleep(1e-4)  # noqa: ASYNC251 - lets the threads run within this step
+            assert buffer == [number]
+
+    await asyncio.gather(*map(call, range(0, 200, 20)))
+    assert len(threads._threads) <= 10
+
+
+async def test_calls_in_turn_keep_one_thread_whatever_they_return(threads):
+    assert len({await threads.run(threading.current_thread) for _ in range(50)}) == 1
+
+
+async def test_the_thread_of_a_cancelled_call_takes_no_other(threads):
+    await asyncio.gather(*(threads.run(partial(time.sleep, 0.01)) for _ in range(2)))
+    ran_in, may_end = queue.SimpleQueue(), threading.Event()
+
+    def hang():
+        ran_in.put(threading.current_thread())
+        may_end.wait(20)
+
+    for _ in range(10):
+        may_end.clear()
+        call = asyncio.create_task(threads.run(hang))
+        thread = await asyncio.to_thread(ran_in.get, timeout=20)
+        await threads.run(int)
+        call.cancel()
+        await asyncio.sleep(0)
+        may_end.set()
+        assert await threads.run(threading.current_thread) is not thread
+        await asyncio.wait([call])

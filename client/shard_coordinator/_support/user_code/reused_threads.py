@@ -5,6 +5,10 @@ that is awake takes one call after another. Before each, it makes sure that a se
 up. That one gets the GIL as soon as the function blocks, or has computed for a moment. It then
 wakes a thread for each call that still waits. If each thread woke only the next, the last call
 would wait for the GIL once for each call before it.
+
+A result or an error may refer to an object of its thread, such as a buffer in a `threading.local`,
+which the thread's next call would overwrite. So unless the result is a constant, the thread is
+*reserved* until the caller has had one step in which to read it.
 """
 
 import asyncio
@@ -24,12 +28,15 @@ from shard_coordinator._support.user_code.callbacks import (
     result_of,
 )
 
+_CONSTANTS: Final = frozenset({type(None), bool, int, float, str, bytes})
+
 
 class _Call(Struct):
     function: Callable[[], object]
     waiter: asyncio.Future[Outcome]
     is_abandoned: bool = False  # by a caller that was cancelled
     is_over: bool = False
+    reserved: CallbackThread | None = None
 
 
 type _Report = tuple[CallbackThread, tuple[_Call, Outcome] | None]
@@ -49,7 +56,8 @@ class ReusedThreads:
         """With `waits_if_cancelled`, a cancelled call ends only with its function."""
         self._waits_if_cancelled: Final = waits_if_cancelled
         self._threads: Final[set[CallbackThread]] = set()
-        self._open_count = 0  # of the calls that are not over
+        self._open_count = 0  # of the calls that are not over, or have a reserved thread
+        self._to_free: Final[list[CallbackThread]] = []  # reserved for the running step at most
         self._is_closed = False
         # The threads use these too, each in single atomic steps.
         self._queued: Final = deque[_Call]()
@@ -62,6 +70,8 @@ class ReusedThreads:
     async def run[T](self, function: Callable[[], T]) -> T:
         """Return the function's result."""
         loop = self._loop = asyncio.get_running_loop()
+        if self._to_free:
+            self._free_reserved()
         if self._open_count >= len(self._threads):
             await (thread := CallbackThread()).start()
             thread.rest()
@@ -82,6 +92,11 @@ class ReusedThreads:
                 call.waiter = loop.create_future()
                 await call.waiter
             raise
+        finally:
+            if call.is_over and call.reserved is not None:
+                if not self._to_free:
+                    loop.call_soon(self._free_reserved)
+                self._to_free.append(call.reserved)
         result: T = result_of(outcome)
         return result
 
@@ -120,9 +135,16 @@ class ReusedThreads:
             if (self._queued or self._reports) and not self._wake(1):
                 self._deliver_soon()
             self._newest = thread
-            self._reports.append((thread, (call, outcome_of(call.function))))
+            result, error = outcome = outcome_of(call.function)
             if self._newest is thread:
                 self._newest = None
+            if call.is_abandoned or error is not None or type(result) not in _CONSTANTS:
+                call.reserved = thread
+                self._reports.append((thread, (call, outcome)))
+                self._wake(len(self._queued))
+                self._deliver_soon()
+                return
+            self._reports.append((thread, (call, outcome)))
         self._reports.append((thread, None))
         self._deliver_soon()
 
@@ -147,9 +169,20 @@ class ReusedThreads:
 
     def _end(self, thread: CallbackThread, call: _Call, outcome: Outcome) -> None:
         call.is_over = True
-        self._open_count -= 1
+        if call.reserved is not None:
+            thread.rest()
         if call.is_abandoned:  # functions that have hung must leave no threads and connections
+            call.reserved = None
             self._threads.discard(thread)
             thread.close()
+        if call.reserved is None:
+            self._open_count -= 1
         if not call.waiter.done():
             call.waiter.set_result(outcome)
+
+    def _free_reserved(self) -> None:
+        self._open_count -= len(self._to_free)
+        self._idle.extend(thread for thread in self._to_free if thread in self._threads)
+        self._to_free.clear()
+        if self._queued:
+            self._wake(1)
