@@ -52,9 +52,11 @@ class BlockingCalls:
         call, thread = _Call(work), threading.get_ident()
         try:
             self._queued.append(call)
-            # A signal handler cannot rely on the code that it has interrupted.
+            # A signal handler cannot rely on the code that it has interrupted. Nor can a thread
+            # that the handler waits for, so none relies on the main thread.
             if self._waker in (None, thread):
-                self._waker = thread
+                if thread != threading.main_thread().ident:
+                    self._waker = thread
                 self._loop.call_soon_threadsafe(self._begin, context=contextvars.Context())
             call.running.acquire()
         except BaseException:  # such as KeyboardInterrupt, which may have prevented the wake-up

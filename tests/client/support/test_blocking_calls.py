@@ -117,3 +117,14 @@ def test_a_cancelled_coroutine_raises_an_ordinary_exception(loop):
 
     with pytest.raises(concurrent.futures.CancelledError):
         BlockingCalls(loop).run(cancel_itself())
+
+
+def test_a_signal_handler_can_wait_for_another_threads_call(loop):
+    calls, results = BlockingCalls(loop), []
+
+    def join_a_worker():
+        results.append(result_of(in_thread(calls.run, asyncio.sleep(0, "worker"))))
+
+    loop.before_wake_up = join_a_worker
+    results.append(calls.run(asyncio.sleep(0, "main")))
+    assert results == ["worker", "main"]
