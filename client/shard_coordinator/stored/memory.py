@@ -23,6 +23,7 @@ _SLICE_BYTES: Final = 1 << 20
 # Unused keys are searched for changes with this budget per tick, about 0.5 % of a core.
 _SEARCH_BYTES: Final = 1 << 16
 _SEARCH_BYTES_PER_KEY: Final = 512
+_SEARCH_BYTES_PER_SKIP: Final = 16  # or each tick would visit all used keys, however many
 # Keys in use can stay beyond a limit for ever. With many of those, the drops skip some ticks.
 _PASSED_PER_S: Final = 2_000
 _DROP_GAP_MAX_S: Final = 1.0
@@ -176,11 +177,12 @@ class Memory:
         self._search_budget = min(self._search_budget, 0) + _SEARCH_BYTES
         while self._unsearched and self._search_budget > 0:
             entry, _ = self._unsearched.popitem()
-            self._search_budget -= _SEARCH_BYTES_PER_KEY  # or each tick would visit all used keys
             if self._is_unused(entry) and not self.saver.is_watched(entry):
                 if not _is_unchanged(entry):
                     self.saver.check(entry)
-                self._search_budget -= entry.size
+                self._search_budget -= _SEARCH_BYTES_PER_KEY + entry.size
+            else:
+                self._search_budget -= _SEARCH_BYTES_PER_SKIP
 
     async def _drop(self) -> None:
         pacer, with_blocks = SnapshotPacer(), set(self.blocks.copy().values())

@@ -71,7 +71,7 @@ async def test_a_tick_of_the_store_visits_only_some_of_the_running_keys(bank, mo
     await bank.add()
     await asyncio.gather(*(bank.ask(f"k{n}", "x") for n in range(KEY_COUNT)))
     visits = Counter()
-    monkeypatch.setattr(memory, "_SEARCH_BYTES", 4 * memory._SEARCH_BYTES_PER_KEY)
+    monkeypatch.setattr(memory, "_SEARCH_BYTES", 4 * memory._SEARCH_BYTES_PER_SKIP)
     monkeypatch.setattr(memory.Memory, "_is_unused", lambda *_: visits.update([bank.cluster.now()]))
     await bank.cluster.advance(1)
     assert max(visits.values()) == 4

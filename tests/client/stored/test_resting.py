@@ -141,3 +141,16 @@ async def test_a_flush_finds_the_change_of_a_resting_key_beside_other_keys(servi
     await service.cluster.advance(3)
     service.kept["k0"].append(1)
     assert [flush() for flush in shard.activity.flushes.values()] == [True]
+
+
+async def test_many_keys_in_use_do_not_delay_the_search_for_an_unused_keys_change(service):
+    service.size = 0
+    await service.start()
+    shard = service.executor.owned("k0")
+    async with service.store.use(shard, "k0/unused") as stored:
+        service.kept["k0/unused"] = stored.value
+    for number in range(3000):
+        await service.stack.enter_async_context(service.store.use(shard, f"k0/{number}"))
+    for _ in range(3):
+        await service.cluster.advance(1.5)
+        assert await service.time_to_save("k0/unused") < 0.3
