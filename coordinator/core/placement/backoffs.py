@@ -119,7 +119,7 @@ def end_backoffs(namespace: NamespaceState, soft: SoftState, now: float) -> None
             row.observe_probe(now, works=works)
             is_proven = row.is_proven(soft.heard_at(name))
             is_overdue = now >= row.until + PROBE_WINDOW_PROOFS * row.proof_s
-            is_starting = bool(probes) and not row.is_probe(soft.unstarted.started_epoch(name))
+            is_starting = bool(probes) and not row.is_probe(soft.unstarted.running_epoch(name))
             if is_proven or (is_overdue and not is_starting):
                 soft.exclusions.release(fault, name, now)
             if is_proven and fault is Fault.FAILURES:

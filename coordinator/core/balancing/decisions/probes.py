@@ -94,7 +94,7 @@ def _probe_backed_off(
     for row in exclusions.backoffs(target):
         row.searched_at = now
         if move is not None:
-            row.begin_probe(soft.unstarted.started_epoch(target), now)
+            row.begin_probe(soft.unstarted.running_epoch(target), now)
     return move
 
 

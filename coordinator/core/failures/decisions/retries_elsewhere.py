@@ -247,7 +247,7 @@ def blame_executor(
     row, known = soft.exclusions.rows[Fault.FAILURES].get(executor), soft.failures.get(key)
     is_retry = known is not None and known.failed_everywhere
     if row is None or not (row.is_active and is_retry):
-        epoch = soft.unstarted.started_epoch(executor)
+        epoch = soft.unstarted.running_epoch(executor)
         row = soft.exclusions.record_incident(Fault.FAILURES, executor, key, epoch, now)
     row.proof_s = min(max(row.proof_s, proof_s), PROBE_PROOF_MAX_S)
     return row

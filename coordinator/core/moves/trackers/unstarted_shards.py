@@ -23,6 +23,7 @@ class _Report:
     newest_epoch: int
     """Shards with a higher epoch were assigned after the report."""
     started_epoch: int
+    running_epoch: int
     starts: dict[str, _Start]
     oldest_ms: int | None
 
@@ -63,10 +64,11 @@ class UnstartedShards:
         if was_complete and not heartbeat.starting and len(listed) >= len(owned):
             return
         starts: dict[str, _Start] = {}
-        started_epochs = [self.started_epoch(name)]
+        started_epochs, running_epochs = [self.started_epoch(name)], [self.running_epoch(name)]
         for key, epoch in owned.items():
             held = listed.get(key)
             if held is not None and held.epoch == epoch and key not in heartbeat.starting:
+                running_epochs.append(epoch)
                 if key not in self._returned:
                     started_epochs.append(epoch)
                 continue
@@ -84,6 +86,7 @@ class UnstartedShards:
             owned_count=len(owned),
             newest_epoch=max(owned.values(), default=0),
             started_epoch=max(started_epochs),
+            running_epoch=max(running_epochs),
             starts=starts,
             oldest_ms=min((start.since_ms for start in starts.values()), default=None),
         )
@@ -95,6 +98,10 @@ class UnstartedShards:
     def started_epoch(self, executor: str) -> int:
         """The newest epoch whose start the executor has completed, or 0."""
         return self._reports[executor].started_epoch if executor in self._reports else 0
+
+    def running_epoch(self, executor: str) -> int:
+        """Like `started_epoch`, but a withdrawn move counts. Only a later epoch is a probe."""
+        return self._reports[executor].running_epoch if executor in self._reports else 0
 
     def keys(self, executor: str) -> Collection[str]:
         """The keys that had not started at the executor's last list."""

@@ -63,3 +63,23 @@ def test_a_withdrawn_move_does_not_show_that_starts_work(is_withdrawn):
         assert world.namespace.shards[other].epoch > claim.epoch
     world.run_for(seconds=60)
     assert world.soft_state.failures.is_blamed(world.namespace.shards[failing]) != is_withdrawn
+
+
+def test_a_shard_whose_move_was_withdrawn_before_a_backoff_is_not_its_probe():
+    policy = balancer_policy(mode=BalancerMode.OFF)
+    world = World(executors=2, shards=12, policy=policy).run_until_settled()
+    world.run_for(seconds=30)
+    of_e1, (kept, *_) = (sorted(world.namespace.owned(name)) for name in ("e1", "e2"))
+    world.executors["e2"].working = {kept}
+    world.apply_command(cmd.move_shard(kept, target="e1"))
+    world.run_for(seconds=1)
+    claim = Claim(kept, world.namespace.shards[kept].epoch)
+    world.apply_command(AbortHandoffs(namespace=cmd.NS, claims=(claim,), at_ms=world.wall_ms))
+    world.executors["e2"].working = set()
+    world.run_for(seconds=5)
+    move(world, of_e1[:2], "e2", fails=True)
+    world.executors["e2"].fails_to_start = set(of_e1)
+    world.run_for(PROOF_S + 5)
+    for _ in range(30):
+        assert "e2" in world.soft_state.exclusions.active(Fault.FAILURES)
+        world.run_for(seconds=1)
