@@ -94,7 +94,7 @@ class Cache:
 
     async def begin(self, shard: Shard, key: str, use: KeyUse[Entry]) -> None:
         """Attach the use to the key's entry, once that is loaded and may be used."""
-        entry = self._ready_entry(self.admitting(shard), key, use)
+        entry = _ready_entry(self.admitting(shard), key, use)
         if entry is None:
             entry = await self._wait_for_entry(shard, key)
         if self.saver.refuses(entry, is_read=use.is_read):
@@ -106,23 +106,13 @@ class Cache:
         run = self.shards.get(shard)
         if run is None or run.is_closing or run.fenced_below:
             return False
-        entry = self._ready_entry(run, key, use)
+        entry = _ready_entry(run, key, use)
         if entry is None or not entry.is_readable:
             return False
         if entry in self.saver.unsaved and self.saver.refuses(entry, is_read=use.is_read):
             return False
         self._begin_on(entry, use)
         return True
-
-    def _ready_entry(self, run: OpenShard, key: str, use: KeyUse[Entry]) -> Entry | None:
-        """Return the key's entry, unless the use must wait for it."""
-        run.charges.find_recorder()
-        if (entry := run.entries.get(key)) is None:
-            return None
-        self.saver.catch_up(entry)
-        if entry.phase is not Phase.LIVE or entry.awaits_trial:
-            return None
-        return None if entry.uses.pause is not None and entry.uses.pauses(use) else entry
 
     def _begin_on(self, entry: Entry, use: KeyUse[Entry]) -> None:
         if use.is_changing and not use.may_confirm and entry.numbers.expects_unawaited_changes:
@@ -133,12 +123,10 @@ class Cache:
     def write_before_read(self, shard: Shard, key: str) -> Waiter | None:
         """Return a waiter for the key's current write, if a read's response would wait for it."""
         run, saver = self.shards.get(shard), self.saver
-        if run is None or (entry := run.entries.get(key)) is None or self.limits.show_unsaved:
+        entry = None if run is None else run.entries.get(key)
+        if entry is None or entry.pending is None or self.limits.show_unsaved:
             return None
-        saver.catch_up(entry)
-        if entry.pending is None or not saver.is_awaited(entry):
-            return None
-        return saver.wait_for_pending(entry)
+        return saver.wait_for_pending(entry) if saver.is_awaited(entry) else None
 
     def _attach(self, use: KeyUse[Entry], entry: Entry) -> None:
         use.entry, use.known_error = entry, None
@@ -346,6 +334,15 @@ class Cache:
         if self.shards.pop(shard) is self._runs_by_name.get(name):
             del self._runs_by_name[name]
         self._close_if_unused()
+
+
+def _ready_entry(run: OpenShard, key: str, use: KeyUse[Entry]) -> Entry | None:
+    """Return the key's entry, unless the use must wait for it."""
+    run.charges.find_recorder()
+    entry = run.entries.get(key)
+    if entry is None or entry.phase is not Phase.LIVE or entry.awaits_trial:
+        return None
+    return None if entry.uses.pause is not None and entry.uses.pauses(use) else entry
 
 
 def not_saved(key: str) -> Unavailable:

@@ -76,7 +76,6 @@ class HeldUses:
 
     def __enter__(self) -> None:
         for held in self.awaited:
-            held.cache.saver.catch_up(held.use.entry)
             self._add(held, began_after=held.use.entry.numbers.queued)
         self._task = asyncio.current_task()
         self._token = running_held_uses.set(self)

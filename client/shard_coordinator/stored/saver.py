@@ -103,9 +103,8 @@ class Saver:
         self._await_deletion: Final[dict[Entry, list[Waiter]]] = {}
         """They wait until the store confirms or refuses the deletion."""
 
-        self._requested: dict[Entry, bool] = {}
-        """They have got their first waiter in this iteration of the event loop. The flag says
-        whether `check_soon` has left their snapshot until then."""
+        self._requested: list[Entry] = []
+        """They have got their first waiter in this iteration of the event loop."""
         self._abandoned: Final[set[Entry]] = set()
         """Forgotten entries whose write still runs. A load of the same key must wait for it."""
 
@@ -239,24 +238,12 @@ class Saver:
         if not entry.uses and entry.size <= _SMALL_BYTES and not self.differs(entry):
             entry.numbers.record_unchanged()
 
-    def check_soon(self, entry: Entry) -> None:
-        """Take a small value's snapshot for its waiters, without sharing it with later ones.
+    def check_at_once(self, entry: Entry) -> None:
+        """Take a small value's snapshot for its waiters now, without sharing it with later ones.
 
-        If nothing has changed, they need not be suspended, which costs more than the snapshot. But
-        while other keys are being saved, a change is likely. All snapshots of this iteration of the
-        event loop are then taken in one pass, which is faster than one between every two handlers.
+        If nothing has changed, they need not be suspended, which costs more than the snapshot.
         """
-        if entry.size > _SMALL_BYTES or entry in self.unsaved:
-            return
-        if self.unsaved and entry in self._requested:
-            self._requested[entry] = True
-        else:
-            self._check_for_waiters(entry)
-
-    def catch_up(self, entry: Entry) -> None:
-        """Take a snapshot that `check_soon` has left, so that no new use can delay or spoil it."""
-        if self._requested.get(entry):
-            self._requested[entry] = False
+        if entry.size <= _SMALL_BYTES and entry not in self.unsaved:
             self._check_for_waiters(entry)
 
     def _add_waiter(self, waiters: dict[Entry, list[Waiter]], entry: Entry) -> Waiter:
@@ -268,13 +255,14 @@ class Saver:
         waiters[entry] = [waiter]
         if not self._requested:
             self._loop.call_soon(self._check_requested)
-        self._requested[entry] = False
+        self._requested.append(entry)
         return waiter
 
     def _check_requested(self) -> None:
-        entries, self._requested = self._requested, {}
+        entries, self._requested = self._requested, []
         for entry in entries:
-            self._check_for_waiters(entry)
+            if entry in self._responses or entry in self._await_snapshot:  # not checked at once
+                self._check_for_waiters(entry)
 
     def flush(self, run: OpenShard) -> bool:
         """Save the shard's changes now, and return whether it has any.

@@ -372,7 +372,7 @@ class Stored[T]:
 
     def _may_hold_read(self, shard: Shard) -> bool:
         held = self._held.get(shard)
-        return held is None or held._cache.saver.is_awaited(held._use.entry)  # noqa: SLF001 - this package's
+        return held is None or held._use.entry.pending is not None  # noqa: SLF001 - this package's
 
     def _write_before_read(self, shard: Shard) -> Waiter | None:
         return write_before_read(self, shard, shard.key) if self._limits.holds_reads else None

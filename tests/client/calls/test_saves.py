@@ -235,7 +235,7 @@ async def test_the_first_change_after_a_reload_waits_only_for_its_write(fleet):
 
 
 @pytest.mark.parametrize("form", ["state", "use", "held"])
-async def test_a_later_call_cannot_spoil_a_snapshot_that_waits_for_its_batch(fleet, form):
+async def test_a_later_call_cannot_spoil_the_snapshot_of_an_earlier_one(fleet, form):
     database = await serve(fleet, form)
     await fleet.router.ask_many(dict.fromkeys("xy"), read)
     database.change = lambda value, number: value.append(number or (lambda: None)) or []
@@ -247,10 +247,18 @@ async def test_a_later_call_cannot_spoil_a_snapshot_that_waits_for_its_batch(fle
 
 
 @pytest.mark.parametrize("form", ["state", "held"])
-async def test_a_read_does_not_begin_before_a_snapshot_that_waits_for_its_batch(fleet, form):
+async def test_a_read_does_not_begin_before_the_save_of_a_write_in_its_batch(fleet, form):
     database = await serve(fleet, form)
     await fleet.router.ask_many(dict.fromkeys("xy", 0), add)
     calls = [fleet.start("y", 1, add), fleet.start("x", 1, add), fleet.start("x", None, read)]
     await fleet.cluster.advance(0.5)
     assert database.reads == 0
     assert await asyncio.gather(*calls) == [[0, 1]] * 3
+
+
+async def test_calls_that_change_nothing_reach_no_limit_during_another_keys_save(fleet):
+    database = await serve(fleet, "state")
+    await fleet.router.ask_many(dict.fromkeys("xy"), read)
+    database.change = lambda value, number: (number and value.append(number)) or []
+    calls = [fleet.start("y", 1, add), *(fleet.start("x", 0, add) for _ in range(1100))]
+    assert all(result == [] for result in await asyncio.gather(*calls))

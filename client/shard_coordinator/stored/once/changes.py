@@ -119,9 +119,7 @@ class SqlChange:
             await self._commit(block)
         finally:
             self._use.is_copy_changed = None  # the handler has ended
-            block.on_applied = (
-                None  # it refers to this, so only a garbage collection would free them
-            )
+            block.on_applied = None  # it refers to this, which makes a reference cycle
             block.end()
 
     def _require_current(self, block: Block) -> None:
