@@ -6,6 +6,7 @@ Handlers belong to the process, so all of its executors share the state in this 
 import asyncio
 import contextlib
 import functools
+import inspect
 import math
 import os
 import signal
@@ -206,12 +207,16 @@ def has_handler_that_may_exit() -> bool:
     """
     names = ("SIGTERM", "SIGINT", "SIGHUP", "SIGQUIT")
     numbers = [getattr(signal, name) for name in names if hasattr(signal, name)]
-    return any(
+    return any(map(_may_exit, (*map(_own_handler, numbers), *_handlers.of_libraries.values())))
+
+
+def _may_exit(handler: Any) -> bool:
+    handler = inspect.unwrap(handler)  # the middleware wraps the server's handler, or the default
+    return (
         callable(handler)
         and handler is not signal.default_int_handler
         and not _belongs_to_event_loop(handler)
         and not (getattr(handler, "__module__", None) or "").startswith("uvicorn.")
-        for handler in (*map(_own_handler, numbers), *_handlers.of_libraries.values())
     )
 
 

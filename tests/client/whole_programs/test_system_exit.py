@@ -13,6 +13,7 @@ import pytest
 import uvicorn
 
 from shard_coordinator import Executor, Method, ShardCoordinatorError, Stored
+from shard_coordinator.asgi.servers.signals import ExitSignals
 from shard_coordinator.testing import LocalCluster
 
 pytestmark = pytest.mark.heavy
@@ -169,4 +170,16 @@ def test_without_a_signal_handler_that_may_exit_it_only_fails_that_code(place, h
     signal.signal(signal.SIGTERM, server.handle_exit if has_uvicorn else signal.SIG_DFL)
     worker = Worker(place)
     worker.run()
+    assert {"served on", "saved other"} <= set(worker.events)
+
+
+def test_the_middlewares_own_signal_handlers_do_not_count():
+    async def serve():
+        with contextlib.closing(ExitSignals(lambda: None, has_lifespan=True)):
+            await worker.serve()
+
+    signal.signal(signal.SIGTERM, signal.SIG_DFL)
+    signal.signal(signal.SIGHUP, signal.SIG_DFL)
+    worker = Worker("on_start")
+    asyncio.run(serve())
     assert {"served on", "saved other"} <= set(worker.events)
