@@ -115,6 +115,11 @@ class ShardCode:
         return self._new_run is None and self._open_state is None
 
     @property
+    def spans_the_run(self) -> bool:
+        """Whether a task or a generator can keep a `with` block open while a shard runs."""
+        return not self.is_empty and self.on_start is None
+
+    @property
     def starts_at_once(self) -> bool:
         """Whether a shard's start only creates its task."""
         return self.has_task and self._open_state is None

@@ -235,6 +235,7 @@ async def test_a_sleep_is_reported_as_idle():
     ("namespace", "options", "hint"),
     [
         ({}, {}, "set `idle_timeout_s`"),
+        ({}, dict.fromkeys(["on_start", "on_stop"], lambda _: None), "set `idle_timeout_s`"),
         ({"shard_count": 2}, {"idle_timeout_s": 5}, "the namespace is fixed"),
         ({}, {"idle_timeout_s": 5}, ""),
         ({"policy": {"idle_shard_ttl_s": 60}}, {}, ""),
