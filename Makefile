@@ -105,8 +105,10 @@ $(PASSED)/%:
 	@$(MAKE) $*
 	@mkdir -p $(@D) && touch $@
 
-test-compat: setup ## test the rolling upgrade, fencing on SQL servers, and the API without its fast path
+BANK_TESTS := $(foreach name,calls deletions gates messages states,tests/client/once/test_$(name).py)
+test-compat: setup ## test the rolling upgrade, fencing and `once` on SQL servers, and the API without its fast path
 	@$(PYTEST) -m slow tests/compat $(addprefix tests/,$(SQL_FOLDERS)) --numprocesses 2 --dist loadfile
+	@for kind in postgresql mariadb; do $(PYTEST) -m "not slow" $(BANK_TESTS) --bank-on $$kind || exit 1; done
 	@$(PYTEST) -m "not slow" tests/api --public-aiohttp --numprocesses auto --dist loadfile
 
 test-wheel: setup ## install and run the wheel with the lowest and highest allowed dependency versions

@@ -37,6 +37,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         metavar="K/N",
         help="run every Nth of the selected tests, starting with number K modulo N",
     )
+    parser.addoption(
+        "--bank-on",
+        choices=["sqlite", "postgresql", "mariadb"],
+        default="sqlite",
+        help="the database of those tests in tests/client/once that name none",
+    )
     parser.addoption("--screenshots", metavar="DIR", help="save dashboard screenshots in DIR")
     parser.addoption("--axe", metavar="FILE", help="path to axe.min.js, for accessibility tests")
 

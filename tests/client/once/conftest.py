@@ -1,4 +1,4 @@
-"""Each test gets a bank on SQLite, unless it names other kinds of database."""
+"""Each test gets a bank on SQLite or on the database of `--bank-on`, unless it names its own kinds."""
 
 import contextlib
 import types
@@ -14,8 +14,8 @@ postgresql, mariadb, db, url = databases.postgresql, databases.mariadb, database
 
 
 @pytest.fixture
-def kind():
-    return "sqlite"
+def kind(pytestconfig):
+    return pytestconfig.getoption("--bank-on")
 
 
 @pytest.fixture

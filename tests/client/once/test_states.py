@@ -130,6 +130,7 @@ async def test_another_key_that_the_handler_has_changed_is_saved_before_its_rece
     assert (receipts, rows) == ([], {"ann": ["x"]})
 
 
+@pytest.mark.parametrize("kind", ["sqlite"])
 async def test_a_program_without_once_has_no_statement_about_notes(bank, monkeypatch):
     statements, run = [], databases._Sqlite._run
     monkeypatch.setattr(
