@@ -11,6 +11,7 @@ import pytest
 from hypothesis import settings
 
 from shard_coordinator._support.clock import override_clock
+from shard_coordinator._support.database_time import override_database_time
 from shard_coordinator.testing.virtual_time import VirtualTime
 from tests.seeds import how_to_repeat, seed_test, set_start_time
 from tests.skips import fail_unless_expected
@@ -139,7 +140,8 @@ async def virtual_time() -> AsyncIterator[VirtualTime]:
     clock = VirtualTime.shared(asyncio.get_running_loop(), limit_s=600.0)
     yield clock
     if clock.give_back():  # returns the loop to real time
-        override_clock(None)  # a `LocalCluster` leaves the lease clock to the last user
+        override_clock(None)  # a `LocalCluster` leaves these clocks to the last user
+        override_database_time(None)
 
 
 @pytest.fixture

@@ -115,7 +115,7 @@ class LocalCluster:
         if self._startup is None:
             self._time = VirtualTime.shared(asyncio.get_running_loop(), self._time_limit_s)
             clock.override_clock(self._time.now)
-            self._startup = asyncio.create_task(self._start(), context=shared_context())
+            self._startup = asyncio.create_task(self._start(self._time), context=shared_context())
         if asyncio.current_task() is not self._startup:
             await shielded(self._startup)
 
@@ -130,14 +130,14 @@ class LocalCluster:
                 override_database_time(None)
             self._time = None
 
-    async def _start(self) -> None:
+    async def _start(self, time: VirtualTime) -> None:
         try:
             # Without the extra, aiohttp may be too old for the server and fail with another error.
             importlib.import_module("pysyncobj")
             from shard_coordinator.testing.node import LoopClock  # noqa: PLC0415
         except ImportError as error:
             raise ImportError(f"{error}. LocalCluster {_import_advice(error)}") from error
-        self._clock = LoopClock(self.now)
+        self._clock = LoopClock(time.now)  # a database's thread may read it after the exit
         override_database_time(self._clock.wall_ms)
         await self._boot()
         await self.create_namespace(

@@ -1,4 +1,4 @@
-"""Each test gets a bank on SQLite or on the database of `--bank-on`, unless it names its own kinds."""
+"""Each test gets a bank on the database of `--bank-on`, unless it names its own kinds."""
 
 import contextlib
 import types

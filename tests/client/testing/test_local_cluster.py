@@ -23,6 +23,7 @@ from collections import Counter
 import pytest
 
 from shard_coordinator import IncarnationClosed, LeaseState, NoLeader, Operator, Router
+from shard_coordinator._support import database_time
 from shard_coordinator.errors import Invalid, Unreachable
 from shard_coordinator.executor import executor as executor_module
 from shard_coordinator.executor.shards.local_shard import START_RETRY_S
@@ -306,6 +307,9 @@ async def test_two_clusters_share_the_time_of_a_loop():
             await local_cluster.advance(60)
             assert local_cluster.now() == other.now()
             assert other_executor.lease_state is LeaseState.CONNECTED
+        assert await asyncio.to_thread(database_time.simulated_unix_ms) == round(
+            other.time() * 1000
+        )
         async with new_executor(local_cluster, CallbackLog(), "e2") as own_executor:
             await local_cluster.advance(60)
             assert own_executor.lease_state is LeaseState.CONNECTED
