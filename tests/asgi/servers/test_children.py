@@ -25,13 +25,15 @@ COMMANDS = {
 }
 
 
-def idle():
-    while True:
-        time.sleep(0.05)
+def compute():
+    """It makes no system call that a signal could interrupt."""
+    ends_at = time.monotonic() + 120
+    while time.monotonic() < ends_at:
+        pass
 
 
 def run_child(shard):
-    child = multiprocessing.get_context("fork").Process(target=idle, daemon=True)
+    child = multiprocessing.get_context("fork").Process(target=compute, daemon=True)
     child.start()
     yield
     Path(f"{shard.key}.stopping").touch()

@@ -6,6 +6,7 @@ separate process, since a node in this one would stall too and extend the lease.
 
 import asyncio
 import ctypes
+import os
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -272,3 +273,19 @@ async def test_after_a_stall_a_stop_does_not_wait_behind_the_steps_of_all_tasks(
     now = 1.0
     await asyncio.gather(*(step() for _ in range(1000)), stop())
     assert order.index("stop") < 200
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+async def test_a_forked_child_is_not_paused():
+    now_s = 0.0
+
+    def fork():
+        nonlocal now_s
+        if pid := os.fork():
+            return os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+        now_s, sleep = 60.0, time.sleep  # the parent's next tick is long overdue
+        time.sleep = lambda _seconds: os._exit(1)
+        sleep(0.01)
+        return os._exit(0)
+
+    assert await pacing.Pacer(lambda: now_s, lambda: False).call(fork, asyncio.to_thread) == 0

@@ -18,6 +18,7 @@ from collections.abc import Awaitable, Callable
 from typing import Any, Final
 
 from shard_coordinator._support.contexts import current_executor
+from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.green_threads import has_thread_clocks
 from shard_coordinator._support.user_code.stepped import Resume, Stepped, Suspended, suspension
 
@@ -59,6 +60,11 @@ class Pacer:
         self._thread_count = 0
         self._unchecked: Final = threading.Lock()  # held by the one thread that makes no checks
         self._computing: tuple[float, Callable[[], float]] = (-math.inf, time.process_time)
+        register_after_fork(self, Pacer._after_fork)
+
+    def _after_fork(self) -> None:
+        """A child that a callback has forked keeps its checks, but has no loop to wait for."""
+        self._excused_until = math.inf
 
     # On the event loop
 

@@ -18,6 +18,7 @@ from contextvars import ContextVar
 from types import FrameType
 from typing import Any, Final
 
+from shard_coordinator._support.forks import register_after_fork
 from shard_coordinator._support.signals import DUPLICATE_S
 
 _is_in_shard: Final = ContextVar("is_in_shard", default=False)
@@ -65,6 +66,7 @@ class ExitSignals:
             on_hangup = signal.getsignal(signal.SIGHUP)
             if on_hangup is signal.SIG_DFL or _treatment_of(on_hangup) is _Treatment.DELAYED:
                 self._wrap(signal.SIGHUP, has_lifespan=has_lifespan)
+            register_after_fork(self, ExitSignals._reset_in_child)
 
     def stop_server(self) -> None:
         """Pass on the SIGTERM of a server with a lifespan, and hold no further one."""
@@ -128,8 +130,13 @@ class ExitSignals:
         else:
             self._pass_on(number, frame)
 
+    def _reset_in_child(self) -> None:
+        """A child that a thread has forked runs no Python handler while it computes."""
+        if _is_in_shard.get() and _treatment_of(signal.getsignal(signal.SIGTERM)) is not None:
+            signal.signal(signal.SIGTERM, signal.SIG_DFL)
+
     def _handle_in_child(self, number: int, frame: FrameType | None) -> None:
-        if number == signal.SIGTERM and _is_in_shard.get():
+        if number == signal.SIGTERM and _is_in_shard.get():  # it came before `_reset_in_child`
             signal.signal(number, signal.SIG_DFL)
             signal.raise_signal(number)
         else:
