@@ -109,11 +109,11 @@ def test_the_time_of_a_drain_matches():
 
 
 def test_the_cost_of_a_call_matches_and_redis_wins_with_one_caller():
-    ratio, *_ = cells("calls", "100 B, 64 callers", "Redis")
+    ratio, *_ = cells("calls", "64 callers", "Redis")
     assert f"| {float(ratio):.2f} of a Redis command's CPU |" in result("typed-calls")
-    ratio, *_ = cells("calls", "100 B, one caller", "Redis")
+    ratio, *_ = cells("calls", "One caller", "Redis")
     assert (float(ratio) > 1) == ("**Redis wins** with one" in result("typed-calls"))
-    ratio, *_ = cells("calls", "100 B, a batch", "A Redis pipeline")
+    ratio, *_ = cells("calls", "`ask_many`", "A Redis pipeline")
     assert (float(ratio) > 1) == ("in a pipeline." in result("typed-calls"))
 
 
