@@ -35,7 +35,9 @@ class TransactionInCall(Ask):
             async with stored.transaction() as value:
                 await self.code.run(shard, value)
 
-        def handle_plain(shard, _request, stored):
+        def handle_plain(shard, request, stored):
+            if self.scene.body == "wrapped":
+                return handle(shard, request, stored)
             with stored.transaction() as value:
                 return self.code.run_plain(shard, value)
 
