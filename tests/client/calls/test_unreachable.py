@@ -91,13 +91,15 @@ async def test_a_routers_own_firewall_empties_no_executor(
     assert (await site.cut_off_within(40), await severities(site)) == ([], ["notice"])
 
 
-async def test_a_router_that_misses_most_executors_empties_none(site):
-    """Only routers may reach the ports, and this one has called only one of them so far."""
+@pytest.mark.parametrize("keys", ["1", "01234"])
+async def test_a_router_that_misses_most_executors_empties_none(site, keys):
+    """Only routers may reach the ports, and this one has called one or all of them so far."""
     site.block("a b c d e", "a b c d e")
     site.block("r", "b c d e")
     await site.start("a0 b0 c0 d0 e0", "")
-    await site.failing("r", ["1"])
-    assert (await site.cut_off_within(40), await severities(site)) == ([], ["warning"])
+    await site.failing("r", list(keys))
+    assert await site.cut_off_within(40) == []
+    assert set(await severities(site)) == {"warning"}
 
 
 async def test_a_port_that_no_call_needs_is_not_reported(site):
