@@ -209,7 +209,7 @@ def build_components(
         clock=clock,
     )
     wakes.shards_can_end = lambda: retirements.ends_idle_shards
-    wakes.awaits_code = lambda: code.spans_the_run and not runner.lookups.started()
+    wakes.awaits_code = lambda: code.has_task_or_generator and not runner.lookups.started()
     offers = IdleOffers(
         profile, connection, runner, heartbeats=heartbeats, retirements=retirements, clock=clock
     )

@@ -31,9 +31,7 @@ from shard_coordinator.executor.key_lists.complete import CompleteList
 from shard_coordinator.executor.key_lists.idle_hint import explain_idleness
 from shard_coordinator.executor.lifecycle import Lifecycle, Phase
 from shard_coordinator.executor.loads.container_memory import own_container
-from shard_coordinator.executor.options import (
-    ExecutorSettings,
-)
+from shard_coordinator.executor.options import ExecutorSettings
 from shard_coordinator.executor.runs.code import ShardCode
 from shard_coordinator.executor.session.health_check import HealthCheck
 from shard_coordinator.executor.session.loop_watchdog import LoopWatchdog

@@ -261,8 +261,7 @@ class Saver:
     def _check_requested(self) -> None:
         entries, self._requested = self._requested, []
         for entry in entries:
-            if entry in self._responses or entry in self._await_snapshot:  # not checked at once
-                self._check_for_waiters(entry)
+            self._check_for_waiters(entry)
 
     def flush(self, run: OpenShard) -> bool:
         """Save the shard's changes now, and return whether it has any.
@@ -299,8 +298,7 @@ class Saver:
         """Take the snapshots that had to wait for a write or a comparison."""
         if entry in self._postponed:
             self._check_when_quiet(entry)
-        if entry in self._responses or entry in self._await_snapshot:
-            self._check_for_waiters(entry)
+        self._check_for_waiters(entry)
 
     def _check_for_waiters(self, entry: Entry) -> None:
         if not entry.takes_snapshots:

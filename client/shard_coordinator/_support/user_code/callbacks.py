@@ -169,7 +169,7 @@ class CallbackThread:
         waiter: asyncio.Future[Outcome] = self._loop.create_future()
 
         def deliver(outcome: Outcome) -> None:
-            self.rest()
+            self.mark_idle()
             if not waiter.done():
                 waiter.set_result(outcome)
             self._set_free()
@@ -194,7 +194,7 @@ class CallbackThread:
         self._name(THREAD_NAME)
         self._queue.put(work)
 
-    def rest(self) -> None:
+    def mark_idle(self) -> None:
         """Record that the event loop has the outcome of all that was posted."""
         self._name(_IDLE_THREAD_NAME)
 

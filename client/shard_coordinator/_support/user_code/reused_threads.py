@@ -74,7 +74,7 @@ class ReusedThreads:
             self._free_reserved()
         if self._open_count >= len(self._threads):
             await (thread := CallbackThread()).start()
-            thread.rest()
+            thread.mark_idle()
             self._threads.add(thread)
             self._idle.append(thread)
         call = _Call(partial(contextvars.copy_context().run, function), loop.create_future())
@@ -161,7 +161,7 @@ class ReusedThreads:
             if ended is not None:
                 self._end(thread, *ended)
                 continue
-            thread.rest()
+            thread.mark_idle()
             if thread in self._threads:
                 self._idle.append(thread)
         if self._queued:
@@ -170,7 +170,7 @@ class ReusedThreads:
     def _end(self, thread: CallbackThread, call: _Call, outcome: Outcome) -> None:
         call.is_over = True
         if call.reserved is not None:
-            thread.rest()
+            thread.mark_idle()
         if call.is_abandoned:  # functions that have hung must leave no threads and connections
             call.reserved = None
             self._threads.discard(thread)

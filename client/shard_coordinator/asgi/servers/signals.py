@@ -131,7 +131,11 @@ class ExitSignals:
             self._pass_on(number, frame)
 
     def _reset_in_child(self) -> None:
-        """A child that a thread has forked runs no Python handler while it computes."""
+        """Give a shard's child the default action for SIGTERM.
+
+        A Python handler is not enough. A child that a thread has forked runs it only when the
+        signal interrupts a system call.
+        """
         if _is_in_shard.get() and _treatment_of(signal.getsignal(signal.SIGTERM)) is not None:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 

@@ -55,10 +55,10 @@ class RoundQueue:
     def add(self, keys: Iterable[str], *, is_fresh: bool = False) -> None:
         """Let the keys read their messages after this call. Of fresh ones, the last goes first."""
         for key in keys:
-            self._line_up(key, is_fresh=is_fresh)
+            self._enqueue(key, is_fresh=is_fresh)
         self._start_more(self._fresh if is_fresh else self._backlog)
 
-    def _line_up(self, key: str, *, is_fresh: bool) -> None:
+    def _enqueue(self, key: str, *, is_fresh: bool) -> None:
         if key in self._tasks:
             self._again[key] = is_fresh or self._again.get(key, False)
             return

@@ -6,10 +6,7 @@ from typing import Any, Final
 from shard_coordinator.executor.background import BackgroundTasks
 from shard_coordinator.executor.calls.courier import Courier
 from shard_coordinator.executor.calls.incoming import Incoming
-from shard_coordinator.executor.calls.methods import (
-    Served,
-    has_once,
-)
+from shard_coordinator.executor.calls.methods import Served, has_once
 from shard_coordinator.executor.calls.port import CallPort
 from shard_coordinator.executor.calls.stages import Stages
 from shard_coordinator.executor.components import Components

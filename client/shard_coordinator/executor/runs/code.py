@@ -115,8 +115,8 @@ class ShardCode:
         return self._new_run is None and self._open_state is None
 
     @property
-    def spans_the_run(self) -> bool:
-        """Whether a task or a generator can keep a `with` block open while a shard runs."""
+    def has_task_or_generator(self) -> bool:
+        """Whether a shard has code that can keep a `with` block open while it runs."""
         return not self.is_empty and self.on_start is None
 
     @property
