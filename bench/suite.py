@@ -168,7 +168,9 @@ def _for_page(run: str, result: Result) -> Result:
     if both := tables.get("compare"):
         tables["compare"] = Table(both.head[:2], [line[:2] for line in both.lines])
     if run == "calls-tenfold":
-        tables = {run: tables["calls"]}
+        calls = tables["calls"]  # only the two ratios of the rows that have a rival
+        head, *lines = ([*row[:3], row[4]] for row in (calls.head, *calls.lines) if row[1])
+        tables = {run: Table(head, lines)}
     return replace(result, tables=tables)
 
 

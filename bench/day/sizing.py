@@ -93,7 +93,7 @@ def unservable_ratio(draws: Draws, demand: int) -> float:
 
 
 def compare(days: Sequence[Draws], demand: int, heartbeat_s: int) -> tuple[Table, Table]:
-    """Return a table for the main measure, and one for all. `demand` is a mean, in executors."""
+    """Return a table for the main measure, and one for the rest. `demand` is in executors."""
     sizes = range(demand + 1, SIZE_RATIO_MAX * demand + 1)
     results: dict[str, list[Mapping[str, Fit]]] = {}
     for draws in days:
@@ -113,6 +113,7 @@ def compare(days: Sequence[Draws], demand: int, heartbeat_s: int) -> tuple[Table
     by_measure = [
         [measure, label, *cells(label, measure, lambda fit: f"{100 * fit.ratio:.2f} %")]
         for measure in MEASURES
+        if measure != MAIN_MEASURE
         for label in results
     ]
     unservable = [f"{100 * unservable_ratio(draws, demand):.1f} %" for draws in days]
