@@ -2,8 +2,9 @@
 
 import asyncio
 import contextlib
+import re
 
-_WRITE = b'"new_version"'  # a column of the statement's rows
+_PREPARED_WRITE = re.compile(rb"PREPARE (\w+) AS INSERT INTO shard_state ")
 _LATE_S = 0.3
 
 
@@ -32,10 +33,11 @@ class CuttingProxy:
         from_server, to_server = await asyncio.open_connection(
             self.login["host"], self.login["port"]
         )
-        cut, results = None, asyncio.create_task(pass_results())
+        cut, writes, results = None, set(), asyncio.create_task(pass_results())
         with contextlib.suppress(OSError), contextlib.closing(to_server):
             while cut is None and (data := await from_client.read(1 << 20)):
-                cut = self.choose() if _WRITE in data else None
+                writes.update(b"EXECUTE " + name for name in _PREPARED_WRITE.findall(data))
+                cut = self.choose() if any(write in data for write in writes) else None
                 self.count += cut is not None
                 if cut in {"before", "late"}:
                     to_client.close()
