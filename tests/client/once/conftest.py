@@ -1,14 +1,13 @@
 """Each test gets a bank on the database of `--bank-on`, unless it names its own kinds."""
 
 import contextlib
-import types
 
 import pytest
 
-from shard_coordinator.stored.database import deletions, pool, sql, table
 from shard_coordinator.testing import LocalCluster
 from tests.client.once.bank import Bank
 from tests.client.stored.database import conftest as databases
+from tests.client.stored.database.clock import follow_cluster_clock
 
 postgresql, mariadb, db, url = databases.postgresql, databases.mariadb, databases.db, databases.url
 
@@ -30,6 +29,5 @@ async def bank(db, url, cluster_options, monkeypatch):
         cluster.router() as router,
         contextlib.AsyncExitStack() as stack,
     ):
-        for module in (deletions, pool, sql, table):  # their waits for writes in doubt
-            monkeypatch.setattr(module, "time", types.SimpleNamespace(monotonic=cluster.now))
+        follow_cluster_clock(monkeypatch, cluster)
         yield Bank(cluster, router, stack, db, url)

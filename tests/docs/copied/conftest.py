@@ -2,14 +2,13 @@
 
 import contextlib
 import tempfile
-import types
 
 import psycopg
 import pytest
 
-from shard_coordinator.stored.database import deletions, pool, sql, table
 from shard_coordinator.testing import LocalCluster, virtual_time
 from tests.client.fencing import conftest as fencing
+from tests.client.stored.database.clock import follow_cluster_clock
 from tests.docs.copied.site import Site
 
 postgresql = fencing.postgresql
@@ -27,6 +26,5 @@ async def site(postgresql, tmp_path, monkeypatch):
             contextlib.AsyncExitStack() as stack,
         ):
             monkeypatch.setenv("SHARDCTL_ENDPOINTS", cluster.url)
-            for module in (deletions, pool, sql, table):  # their waits for writes in doubt
-                monkeypatch.setattr(module, "time", types.SimpleNamespace(monotonic=cluster.now))
+            follow_cluster_clock(monkeypatch, cluster)
             yield Site(cluster, stack, admin, postgresql)
