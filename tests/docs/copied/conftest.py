@@ -11,7 +11,7 @@ from tests.client.fencing import conftest as fencing
 from tests.client.stored.database.clock import follow_cluster_clock
 from tests.docs.copied.site import Site
 
-postgresql = fencing.postgresql
+postgresql, redis_port = fencing.postgresql, fencing.redis_port
 
 
 @pytest.fixture

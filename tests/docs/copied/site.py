@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import itertools
 import re
+import sqlite3
 import types
 from dataclasses import dataclass, field
 
@@ -30,6 +31,28 @@ async def in_background(coroutine):
         task.cancel()
         with contextlib.suppress(asyncio.CancelledError):
             await task
+
+
+class SqliteFile:
+    """A database for the examples that are written for SQLite. Its outage is a lock."""
+
+    def __init__(self, path):
+        self._path, self._is_locked = path, False
+
+    def connect(self, _name=None):
+        return sqlite3.connect(self._path, timeout=0 if self._is_locked else 60)  # in real time
+
+    def query(self, statement):
+        with contextlib.closing(sqlite3.connect(self._path, timeout=60)) as database, database:
+            return database.execute(statement).fetchall()
+
+    @contextlib.contextmanager
+    def locked(self):
+        with contextlib.closing(sqlite3.connect(self._path, timeout=60)) as database:
+            database.execute("BEGIN EXCLUSIVE")
+            self._is_locked = True
+            yield
+            self._is_locked = False
 
 
 @dataclass
@@ -59,12 +82,16 @@ class Site:
     def run(self, page, *blocks, **names):
         """Execute a page's blocks on our database and cluster, and return their globals.
 
-        A block is given by its name, or by the file under which the page says to save it.
+        A block is given by its name, by its heading, or by the file under which the page says to
+        save it.
         """
         text = (ROOT / page).read_text()
         names = {"endpoints": self.cluster.endpoints, "__name__": __name__} | names
         for block in blocks:
-            start = rf"as\s`{block}`[^`]*```python" if "." in block else f"```python {block}"
+            if block.startswith("#"):
+                start = rf"\n{block}\n.*?```python"
+            else:
+                start = rf"as\s`{block}`[^`]*```python" if "." in block else f"```python {block}"
             source = re.search(start + r"\n(.*?)```", text, re.DOTALL)[1]
             source = re.sub(r'"sqlite:///.*?"', repr(self.url), source)
             source = source.replace('"local://"', "endpoints")
@@ -89,10 +116,20 @@ class Site:
         await self.cluster.create_namespace(namespace, **options)
         return await self.enter(self.cluster.router(namespace=namespace))
 
-    async def live_through_faults(self, namespaces, start, write, *, shard=KEY):
+    @contextlib.contextmanager
+    def _without_postgresql(self):
+        self._admin.execute("ALTER DATABASE fence ALLOW_CONNECTIONS false")
+        self._admin.execute(
+            "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity WHERE datname = 'fence'"
+        )
+        yield
+        self._admin.execute("ALTER DATABASE fence ALLOW_CONNECTIONS true")
+
+    async def live_through_faults(self, namespaces, start, write, *, shard=KEY, outage=None):
         """Call `write(number)` all the time, while the shard's owner is drained and then killed.
 
-        `start()` starts a worker, which has an executor in each of the namespaces.
+        `start()` starts a worker, which has an executor in each of the namespaces. At the end,
+        PostgreSQL is down for a while. For another database, pass a context manager as `outage`.
         """
         cluster, ledger, workers = self.cluster, Ledger(), []
         operator, main = cluster.operator(), namespaces[0]
@@ -153,15 +190,10 @@ class Site:
             await add_worker()
             await until_writes_succeed()
 
-            self._admin.execute("ALTER DATABASE fence ALLOW_CONNECTIONS false")
-            self._admin.execute(
-                "SELECT pg_terminate_backend(pid, 5000) FROM pg_stat_activity"
-                " WHERE datname = 'fence'"
-            )
-            last_before = len(ledger.sent)
-            await cluster.advance(OUTAGE_S)
-            confirmed_in_outage = [number for number in ledger.confirmed if number > last_before]
-            self._admin.execute("ALTER DATABASE fence ALLOW_CONNECTIONS true")
+            with outage or self._without_postgresql():
+                last_before = len(ledger.sent)
+                await cluster.advance(OUTAGE_S)
+                confirmed_in_outage = [one for one in ledger.confirmed if one > last_before]
             assert confirmed_in_outage == []
             await until_writes_succeed()
             writer.cancel()

@@ -1,60 +1,18 @@
-"""The web guides' services with a store lose nothing that they have confirmed."""
+"""The web guides' services lose nothing that they have confirmed, or only what their page says."""
 
 import asyncio
 import contextlib
 import json
+import sys
+import types
 
 import pytest
 
 from shard_coordinator import shard_for
-from tests.docs.copied.site import KEY, NotConfirmedError, in_background
+from tests.docs.copied.servers import Servers
+from tests.docs.copied.site import KEY
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
-
-
-class Connection:
-    """One ASGI scope, which the application serves in a task."""
-
-    def __init__(self, app, **scope):
-        self.to_app, self.from_app = asyncio.Queue(), asyncio.Queue()
-        scope = {"headers": [], "query_string": b"", "state": {}} | scope
-        self.serving = in_background(app(scope, self.to_app.get, self.from_app.put))
-
-    async def exchange(self, kind, **fields):
-        self.to_app.put_nowait({"type": kind, **fields})
-        return await asyncio.wait_for(self.from_app.get(), 60)
-
-
-class Servers:
-    """Runs a page's application in several workers. The newest one gets the requests."""
-
-    def __init__(self, site, page, file):
-        self._site, self._source, self._apps = site, (page, file), {}
-
-    async def start(self):
-        app, name = self._site.run(*self._source)["app"], f"web-{len(self._apps)}"
-        app.user_middleware[0].kwargs.update(name=name, host=name, peer_host="127.0.0.1")
-        await self._site.enter(self._running(app))
-        self._apps[name] = app
-
-    @contextlib.asynccontextmanager
-    async def _running(self, app):
-        lifespan = Connection(app, type="lifespan")
-        async with lifespan.serving:
-            assert (await lifespan.exchange("lifespan.startup"))["type"].endswith(".complete")
-            yield
-            with contextlib.suppress(TimeoutError):  # a killed worker may not respond
-                await lifespan.exchange("lifespan.shutdown")
-
-    def connect(self, **scope):
-        return Connection([*self._apps.values()][-1], **scope)
-
-    async def post(self, path):
-        request = self.connect(type="http", method="POST", path=path)
-        async with request.serving:
-            if (await request.exchange("http.request"))["status"] != 200:
-                raise NotConfirmedError
-            await request.from_app.get()
 
 
 async def test_the_counter(site):
@@ -63,7 +21,7 @@ async def test_the_counter(site):
     ledger = await site.live_through_faults(
         ["counts"],
         servers.start,
-        lambda _: servers.post(f"/count/{KEY}"),
+        lambda _: servers.write("POST", f"/count/{KEY}"),
         shard=shard_for(KEY, 256),
     )
     ledger.check_count(site.saved()["count"])
@@ -75,7 +33,7 @@ async def test_the_carts(site):
     ledger = await site.live_through_faults(
         ["carts"],
         servers.start,
-        lambda number: servers.post(f"/carts/{KEY}/items/{number}"),
+        lambda number: servers.write("POST", f"/carts/{KEY}/items/{number}"),
         shard=shard_for(KEY, 256),
     )
     ledger.check_items(site.saved()["items"])
@@ -104,3 +62,111 @@ async def test_the_chat(site):
     await site.open("chat")
     ledger = await site.live_through_faults(["chat"], servers.start, write)
     ledger.check_items(site.saved()["messages"])
+
+
+async def test_the_shop_keeps_each_ticket_and_refunds_every_other_charge(site, monkeypatch):
+    async def charge(order):
+        charged.add(order)
+        await asyncio.sleep(0.5)  # so that each fault falls between an order's two transactions
+        return True
+
+    async def cancel(order):
+        charged.discard(order)
+
+    charged = set()
+    payments = types.SimpleNamespace(charge=charge, cancel=cancel)
+    monkeypatch.setitem(sys.modules, "payments", payments)
+    servers = Servers(site, "docs/web/recipes.md", "## A ticket shop")
+    await site.open("shop")
+    ledger = await site.live_through_faults(
+        ["shop"],
+        servers.start,
+        lambda number: servers.write("PUT", f"/events/gala/orders/{number}?seat={number}"),
+        shard="gala",
+    )
+    await site.cluster.advance(400)  # until the holds have ended
+    event = site.saved("gala")
+    states = {order: sale["state"] for order, sale in event["orders"].items()}
+    assert set(states.values()) == {"paid", "cancelled"}
+    tickets = {order for order, state in states.items() if state == "paid"}
+    ledger.check_items(tickets)
+    assert charged == tickets == event["seats"].keys()
+
+
+async def start_two(site, file, namespace):
+    """Start a service that has no database. The first worker owns the key."""
+    servers = Servers(site, "docs/web/web.md", file)
+    await site.open(namespace)
+    await servers.start()
+    await site.cluster.declare(KEY, namespace=namespace)
+    await site.cluster.until(lambda: KEY in site.cluster.owners(namespace))
+    await servers.start()
+    return servers
+
+
+async def drain_owner(site, namespace):
+    owner = site.cluster.owners(namespace)[KEY]
+    await site.cluster.operator().drain_executor(namespace, owner, reason="test")
+    return owner
+
+
+async def replace_owner_after_kill(site, servers, namespace):
+    owner = site.cluster.owners(namespace)[KEY]
+    await site.cluster.kill(owner, namespace=namespace)
+    await servers.start()
+    await site.cluster.until(lambda: site.cluster.owners(namespace).get(KEY) not in {None, owner})
+
+
+async def test_a_task_list_survives_a_drain_and_a_kill_returns_it_to_its_last_stop(
+    site, tmp_path, monkeypatch
+):
+    def poll():
+        return servers.request("POST", f"/lists/{KEY}/poll")
+
+    async def add(*tasks):
+        for task in tasks:
+            await servers.write("POST", f"/lists/{KEY}/add?task={task}")
+
+    monkeypatch.chdir(tmp_path)
+    servers = await start_two(site, "matching.py", "lists")
+    waiting = asyncio.create_task(poll())
+    await site.cluster.advance(1)
+    await drain_owner(site, "lists")
+    assert (await waiting)[0] == 503
+
+    await add("a", "b", "c")
+    assert await poll() == (200, "a")
+    await servers.start()
+    drained = await drain_owner(site, "lists")
+    await site.cluster.until(lambda: site.cluster.owners("lists").get(KEY) not in {None, drained})
+    assert await poll() == (200, "b")
+
+    await add("lost")
+    await replace_owner_after_kill(site, servers, "lists")
+    assert [await poll() for _ in range(3)] == [(200, "b"), (200, "c"), (204, b"")]
+
+
+async def test_a_drain_waits_for_an_export_and_after_a_kill_it_can_be_repeated(site, capsys):
+    async def start(name):
+        return (await servers.request("PUT", f"/teams/{KEY}/exports/{name}?seconds=100"))[0]
+
+    async def is_running(name):
+        status, answer = await servers.request("GET", f"/teams/{KEY}/exports/{name}")
+        assert status == 200
+        return answer
+
+    servers = await start_two(site, "exports.py", "exports")
+    assert await start("drained") == 200
+    drained = await drain_owner(site, "exports")
+    await site.cluster.advance(90)
+    assert await is_running("drained")
+    assert await start("refused") == 503
+    await site.cluster.advance(30)
+    assert site.cluster.owners("exports")[KEY] != drained
+    assert "export drained is done" in capsys.readouterr().err
+
+    assert await start("repeated") == 200
+    await replace_owner_after_kill(site, servers, "exports")
+    assert not await is_running("repeated")
+    assert await start("repeated") == 200
+    assert await is_running("repeated")

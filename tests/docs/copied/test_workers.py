@@ -12,7 +12,7 @@ import pytest
 
 from shard_coordinator import Executor, Method, Misdirected, SqlStore, Unavailable, shard_for
 from shard_coordinator.fencing import SqlFence
-from tests.docs.copied.site import KEY, NotConfirmedError, in_background
+from tests.docs.copied.site import KEY, NotConfirmedError, SqliteFile, in_background
 from tests.docs.pages import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
@@ -78,6 +78,28 @@ async def test_the_shard_with_many_accounts(site):
         shard=shard,
     )
     ledger.check_count(site.saved())
+
+
+async def test_the_tenants_in_their_own_table(site, tmp_path):
+    async def on_spend(_shard, amount, state):
+        state["credits"] -= amount
+
+    def start():
+        page = site.run("docs/web/stored.md", "tenants.py")
+        page["sqlite3"] = database
+        executor = Executor(namespace="tenants", state=page["tenants"])
+        executor.serve(spend)(on_spend)
+        return site.enter(executor)
+
+    database, spend = SqliteFile(tmp_path / "tenants.db"), Method[int, None]("spend")
+    database.query(SqlFence().schema)
+    database.query(f"CREATE TABLE tenants AS SELECT '{KEY}' AS name, 0 AS credits")
+    router = await site.open("tenants")
+    ledger = await site.live_through_faults(
+        ["tenants"], start, lambda _: router.ask(KEY, spend, 1), outage=database.locked()
+    )
+    [(left,)] = database.query("SELECT credits FROM tenants")
+    ledger.check_count(-left)
 
 
 async def test_the_outbox_keeps_its_order_and_an_offline_device_ends_and_is_not_parked(site):
