@@ -2,15 +2,26 @@
 
 import asyncio
 import contextlib
+import os
 import re
 import sys
 from pathlib import Path
+from unittest import mock
 
 from shard_coordinator import Executor
 from tests.client.whole_programs.inference import switch_off_inference
 
 PAGE = Path(__file__).parents[2] / "docs/workers/frameworks.md"
 TENANTS = ("1", "2")
+QUEUE_CONSUMER = "consumer.py"
+
+
+def run_program(file, *arguments):
+    """Execute a file of the page as a module, and return its globals."""
+    source = re.search(rf"(?s)as `{file}`:\s+```python\n(.*?)```", PAGE.read_text())[1]
+    with mock.patch.object(sys, "argv", [file, *arguments]):
+        exec(source, names := {"__name__": file})  # noqa: S102 - our own page
+    return names
 
 
 async def main(title, name, endpoints, url, journal):
@@ -40,6 +51,12 @@ async def main(title, name, endpoints, url, journal):
         client = AsyncWebClient(tenant, base_url=f"{url}/slack/")
         return AsyncApp(client=client, process_before_response=True, signing_secret="test")
 
+    if title == QUEUE_CONSUMER:
+        os.environ.update(REDIS_URL=url, SHARDCTL_ENDPOINTS=endpoints)
+        names = run_program(title, name)
+        names["handle"] = lambda order: handle(order["customer"], order["item"])
+        await names["main"]()
+        return
     names = {"handle": handle, "new_bot": new_bot, "new_app": new_app, "app_token_of": str}
     names |= {"DATABASE_URL": url, "REDIS_URL": url, "AMQP_URL": url}
     names["EVENTS_URL"] = f"{url.replace('http', 'ws')}/events"

@@ -18,6 +18,9 @@ import re
 import aiohttp
 import pytest
 
+from tests.docs.copied import conftest as copied
+from tests.docs.copied.servers import Servers
+from tests.docs.copied.site import KEY
 from tests.recipes.conftest import read_recipe
 from tests.waiting import until
 
@@ -39,6 +42,8 @@ pytestmark = [
     pytest.mark.skipif(bool(MISSING), reason=f"needs {MISSING}: run `make test-recipes`"),
     pytest.mark.filterwarnings("default"),  # the libraries' own warnings must not fail a test
 ]
+
+postgresql, site = copied.postgresql, copied.site
 
 # JavaScript for a NiceGUI page: "reloaded" after a reload, or else true once its socket is
 # connected.
@@ -358,6 +363,19 @@ async def test_langgraph_threads_survive_a_scale_out_and_a_killed_worker(service
         assert (await service.operator.shard("agent", "a")).executor.endswith("-3")
         await service.kill_worker("w3")
         await take_two_turns_at_once()
+
+
+async def test_langgraph_keeps_each_answered_turn_through_a_drain_a_kill_and_an_outage(site):
+    servers = Servers(site, "docs/web/recipes.md", "## LangGraph")
+    await site.open("agent")
+    ledger = await site.live_through_faults(
+        ["agent"],
+        servers.start,
+        lambda number: servers.write("POST", "/chat", {"thread_id": KEY, "text": str(number)}),
+    )
+    messages = site.saved()
+    assert [one["type"] for one in messages] == ["human", "ai"] * (len(messages) // 2)
+    ledger.check_items(one["data"]["content"] for one in messages[::2])
 
 
 SLOW_WORK = """

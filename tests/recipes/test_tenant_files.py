@@ -3,6 +3,7 @@
 `service` runs it in the uvicorn workers "w0" and "w1", here with two open files each.
 """
 
+import asyncio
 import signal
 from pathlib import Path
 
@@ -80,3 +81,36 @@ async def test_no_worker_opens_the_file_of_a_frozen_owner(service, add_event):
         return (count := await add_event("t0", via=other)) != "status 503" and count
 
     assert await until(add_if_available, within_s=120) == 2
+
+
+async def test_no_confirmed_row_is_lost_in_a_drain_and_a_kill(service, add_event):
+    """The file has no server that could be down."""
+
+    def owner():
+        running = service.servers.processes.running
+        return next((name for name in service.ports if has_open_file(running[name].pid)), None)
+
+    assert await add_event("t0") == 1
+    drained = owner()
+    (killed,) = service.ports.keys() - {drained}
+    executor = (await service.operator.shard("tenants", "t0")).executor
+
+    async def drain():
+        view = await service.operator.drain_executor("tenants", executor, reason="test", force=True)
+        await service.operator.wait_drained("tenants", view.id)
+
+    count, draining = 1, asyncio.create_task(drain())
+    while not draining.done():
+        count += 1
+        assert await add_event("t0", via=drained) == count
+    await draining
+    assert await add_event("t0", via=drained) == count + 1
+    assert owner() == killed
+
+    await service.operator.undrain_executor("tenants", executor)
+    await service.kill_worker(killed)
+
+    async def add_if_available():
+        return isinstance(rows := await add_event("t0", via=drained), int) and rows
+
+    assert await until(add_if_available, within_s=120) == count + 2
