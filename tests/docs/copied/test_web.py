@@ -7,6 +7,7 @@ import sys
 import types
 
 import pytest
+from fastapi import HTTPException
 
 from shard_coordinator import shard_for
 from tests.docs.copied.servers import Servers
@@ -67,13 +68,17 @@ async def test_the_chat(site):
 async def test_the_shop_keeps_each_ticket_and_refunds_every_other_charge(site, monkeypatch):
     async def charge(order):
         charged.add(order)
+        kills = len(site.killed)
         await asyncio.sleep(0.5)  # so that each fault falls between an order's two transactions
+        if len(site.killed) > kills:  # the simulated kill does not end a running request
+            raise HTTPException(502)
         return True
 
     async def cancel(order):
-        charged.discard(order)
+        if order in charged:
+            refunded.add(order)
 
-    charged = set()
+    charged, refunded = set(), set()
     payments = types.SimpleNamespace(charge=charge, cancel=cancel)
     monkeypatch.setitem(sys.modules, "payments", payments)
     servers = Servers(site, "docs/web/recipes.md", "## A ticket shop")
@@ -84,13 +89,14 @@ async def test_the_shop_keeps_each_ticket_and_refunds_every_other_charge(site, m
         lambda number: servers.write("PUT", f"/events/gala/orders/{number}?seat={number}"),
         shard="gala",
     )
-    await site.cluster.advance(400)  # until the holds have ended
+    await site.cluster.run_jobs(400)  # until the holds have ended
     event = site.saved("gala")
     states = {order: sale["state"] for order, sale in event["orders"].items()}
     assert set(states.values()) == {"paid", "cancelled"}
     tickets = {order for order, state in states.items() if state == "paid"}
     ledger.check_items(tickets)
-    assert charged == tickets == event["seats"].keys()
+    assert refunded
+    assert charged - refunded == tickets == event["seats"].keys()
 
 
 async def start_two(site, file, namespace):
