@@ -26,6 +26,7 @@ class MemberProcess:
         self.name = name
         self.role = None
         self.last_count = 0
+        self.counts = set()
         self.committed_at_s = 0.0
         self.process = None
         self._reading = None
@@ -48,6 +49,7 @@ class MemberProcess:
                 self.role = event["role"]
             else:
                 self.last_count, self.committed_at_s = event["written"], event["at_s"]
+                self.counts.add(self.last_count)
 
     async def kill(self):
         if self.process.returncode is None:
@@ -106,9 +108,12 @@ async def test_a_leader_that_stalled_is_replaced_and_follows_when_it_wakes():
         others = [member for member in members.values() if member is not leader]
         successor = await wait_for_commit(others, after_s=stopped_s)
         assert successor.committed_at_s - stopped_s < 2.5
+        count = successor.last_count
         leader.process.send_signal(signal.SIGCONT)
         await wait_for_role(leader, "follower")
-        count = leader.last_count
         # Fifty further commits give the old leader time to report one, if it wrongly could.
-        await until(lambda: successor.last_count > count + 50)
-        assert leader.last_count == count  # the old leader commits nothing more
+        later = successor.last_count + 50
+        await until(lambda: successor.last_count > later)
+        # It may still report a write from before its stall, which the successor has committed.
+        assert leader.last_count < count
+        assert leader.counts.isdisjoint(successor.counts)
