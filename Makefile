@@ -129,7 +129,7 @@ test-recipes: ## run docs/web/recipes.md with the real libraries and their clien
 	@$(call environment,build/recipes) $(ALL_EXTRAS) --group dev --group recipes
 	@for file in tests/recipes/older/*.txt; do build/recipes/bin/uv pip install --quiet --python build/recipes \
 	  --target build/recipes/older/$$(basename $$file .txt) --requirement $$file || exit 1; done
-	@$(call environment,build/chainlit) $(ALL_EXTRAS) --group dev --group browser chainlit 'opentelemetry-sdk<1.46'
+	@$(call environment,build/chainlit) $(ALL_EXTRAS) --group dev --group browser chainlit --overrides tests/recipes/chainlit.txt
 	@build/recipes/bin/python -m pytest tests/recipes $(addprefix --deselect=,$(CHAINLIT_TESTS)) $(ARGS) || test $$? = 5
 	@build/chainlit/bin/python -m pytest $(CHAINLIT_TESTS) $(ARGS) || test $$? = 5
 
