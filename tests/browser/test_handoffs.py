@@ -306,7 +306,8 @@ async def test_every_command_of_a_hold_that_names_its_subject_runs(site):
         line
         for row in CONDITIONS
         for reason, text in row.remedies.items()
-        if re.search(" (KEY|NAME|ID)", text) and "JOB" not in text  # see test_jobs.py
+        # Jobs and messages have tests of their own, with a job or a database.
+        if re.search(" (KEY|NAME|ID)", text) and not re.search("JOB|--database", text)
         for line in re.findall("`(shardctl .*?)`", remedy("flights", reason, names))
     }
     assert len(lines) > 8
