@@ -18,7 +18,7 @@ import secrets
 import socket
 import ssl
 import time
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 from typing import Any, Final
 
@@ -143,6 +143,11 @@ class Connection(abc.ABC):
     def query(self, columns: str, query: Statement) -> list[Any]:
         """Return these columns of a query's rows, in any order."""
         return self.select(columns, f"FROM ({query.sql}) q", query.arguments)
+
+    @contextlib.contextmanager
+    def without_sorts(self) -> Iterator[None]:
+        """In this block, an `ORDER BY` uses the index that has its order."""
+        yield
 
     def is_among(self, column: str, texts: Sequence[str]) -> Statement:
         """Return a condition that can use the column's index."""
@@ -412,6 +417,19 @@ class _Postgresql(Connection):
             " SELECT FROM written",
             [argument for one in (first, *rest) for argument in one.arguments],
         )
+
+    @contextlib.contextmanager
+    def without_sorts(self) -> Iterator[None]:
+        """With the statistics of an empty table, the planner could sort all of a queue's rows.
+
+        Other statements do not get this setting. They could read a whole index to avoid a sort.
+        """
+        settings = self._settings
+        self._settings += b" SET LOCAL enable_sort = off;"
+        try:
+            yield
+        finally:
+            self._settings = settings
 
     def is_among(self, column: str, texts: Sequence[str]) -> Statement:
         """One prepared statement serves any number of them."""

@@ -123,7 +123,8 @@ class MessageQueries:
                 t" UNION ALL SELECT MAX(next_ms), '', shard"
                 t" FROM (SELECT next_ms, shard {due} LIMIT {SCAN_MAX}) m GROUP BY shard"
             )
-        rows = self._connection.query("next_ms, id, shard", query)
+        with self._connection.without_sorts():
+            rows = self._connection.query("next_ms, id, shard", query)
         ends = [(int(at_ms), text_of(last_id)) for at_ms, last_id, _ in rows if last_id]
         found = sorted((int(at_ms), text_of(shard)) for at_ms, _, shard in rows if shard)
         return Scanned([key for _, key in found], min(ends), has_more=len(ends) > 1)
@@ -157,7 +158,8 @@ class MessageQueries:
             t" ELSE {_CLAIM_MAX_MS} END WHERE status <> 'dead'"
         )
         if self._kind == "postgresql":
-            return self._claim_alone(queue_of(self._table, namespace), due, update)
+            with connection.without_sorts():
+                return self._claim_alone(queue_of(self._table, namespace), due, update)
         if not (rows := connection.query("id, shard", due)):
             return []
         if self._kind == "mysql":

@@ -199,3 +199,25 @@ def test_a_sweep_removes_only_expired_receipts_by_the_real_clock(tables):
     assert not sweep_receipts(tables.table.for_notes)
     assert [tables.receipt("ann", one) for one in ("old", "new")] == [None, b"a"]
     assert (tables.inbox("bob"), tables.messages.claim("n")) == (["x"], ["bob"])
+
+
+def test_polls_read_no_waiting_message_with_the_statistics_of_an_empty_table(tables, kind):
+    connection = tables.table.for_notes
+
+    def rows_read():
+        connection.select("pg_stat_force_next_flush()", "")
+        query = "FROM pg_stat_user_indexes WHERE relname = 'shard_message'"
+        return int(connection.select("SUM(idx_tup_read)", query)[0][0])
+
+    if kind == "postgresql":
+        connection.execute("ALTER TABLE shard_message SET (autovacuum_enabled = false)")
+        tables.commit("ann", *(sent(str(number), table="other") for number in range(1000)))
+        connection.execute("ANALYZE shard_message")
+        connection.execute("DELETE FROM shard_message")
+        connection.execute("ANALYZE shard_message")
+    tables.commit("ann", *(sent(str(number), after_s=60) for number in range(2000)))
+    before = rows_read() if kind == "postgresql" else None
+    cursor = tables.messages.scan("n", None).cursor
+    for _ in range(10):  # PostgreSQL keeps a plan from the sixth on
+        assert tables.messages.scan("n", cursor)[0] == tables.messages.claim("n") == []
+    assert before is None or rows_read() - before < 2000
