@@ -93,7 +93,7 @@ def unservable_ratio(draws: Draws, demand: int) -> float:
 
 
 def compare(days: Sequence[Draws], demand: int, heartbeat_s: int) -> tuple[Table, Table]:
-    """Return a table for the main measure, and one for the rest. `demand` is in executors."""
+    """Return tables for the main measure and for the rest. `demand` is a mean, in executors."""
     sizes = range(demand + 1, SIZE_RATIO_MAX * demand + 1)
     results: dict[str, list[Mapping[str, Fit]]] = {}
     for draws in days:
